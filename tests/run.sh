@@ -10,7 +10,8 @@ cd "$(dirname "$0")/.."
 
 # The first need nothing of the host and share its cores; the others are alone on it, as they look for what they leave behind.
 side_by_side=(tests/unit tests/simulation tests/mutation)
-alone=(tests/runtime tests/runtime_images tests/network tests/cluster)
+alone=(tests/runtime tests/runtime_images tests/network tests/cluster tests/guest)
+all_folders=("${side_by_side[@]}" "${alone[@]}")
 marks=(-m "not long")
 quick=
 given=("$@")
@@ -50,6 +51,7 @@ check "types" mypy
 check "imports" lint-imports
 check "generated code" python proto/orch_proto/generate.py --check
 check "page of defaults" python proto/orch_proto/defaults_page.py --check
+check "all tests collected" python tests/check_collected.py "${all_folders[@]}"
 if [ ${#failed[@]} != 0 ]; then
   printf 'run.sh: stopped before the tests, as these checks failed: %s\n' "${failed[*]}" >&2
   exit 1
