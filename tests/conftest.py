@@ -11,6 +11,9 @@ from hypothesis import HealthCheck, settings
 # Tests call tools for people; the shells of ordinary users lack the folders where these stand.
 os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 
+# The tests deploy hundreds of times, so new tasks are monitored briefly. Benchmarks do not load this file.
+os.environ["ORCH_MONITOR"] = "500ms"
+
 # The same examples in every run, so that a run can be repeated; the long tests draw new ones each time.
 # How long one takes says how busy the machine is, and nothing of the code.
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -373,5 +373,11 @@ JOIN_CALLS: Final = _integer(
 # ---- deploys ---------------------------------------------------------------------------------------
 _G = "Deploys"
 DEPLOY_TIMEOUT_MS: Final = _integer(_G, "--timeout", 600_000, "ms", "default", "the progress deadline of an update")
+DEPLOY_RESTART_WAIT_MS: Final = _integer(
+    _G, "wait for a restart", 10_000, "ms", "default", "with a longer restart delay, the first crash fails a deploy"
+)
+DEPLOY_STARTUP_WAIT_MS: Final = _integer(
+    _G, "wait for a restart during startup", 60_000, "ms", "default", "the same, for a crash while other services start"
+)
 
 TABLE: Final[tuple[Entry, ...]] = tuple(_ENTRIES)

@@ -2,8 +2,8 @@
 
     python tests/bench/deploy_replicas.py [--rounds 3] [--replicas 50 100] [--peer]
 
-A deploy counts from just before the command to the moment at which it says that all replicas run (it then waits half a
-second more for programs that end at once); a removal to the command's exit. With --peer the same is done with `docker
+A deploy counts from just before the command to the moment at which it says that all replicas run (it then monitors them
+for 5 s, which is not counted); a removal to the command's exit. With --peer the same is done with `docker
 stack deploy` in turns, and the ratio is printed.
 """
 

@@ -34,9 +34,27 @@ APPLY_TIMEOUT_S: Final = 30.0  # the manager asks the nodes for images, then wri
 LOG_LINES: Final = 10
 
 
+def _add_shared_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that decide what is deployed, which a plan must accept too."""
+    add_file_options(parser)
+    parser.add_argument(
+        "--monitor",
+        default=os.environ.get("ORCH_MONITOR", ""),
+        metavar="DURATION",
+        help="how long new tasks must stay up, for services that do not set update_config.monitor; "
+        f"default $ORCH_MONITOR or {defaults.UPDATE_MONITOR_MS // 1000}s",
+    )
+    parser.add_argument(
+        "--with-registry-auth", action="store_true", help="nodes pull with the logins that docker login left here"
+    )
+    parser.add_argument(
+        "--resolve-image", choices=("always", "changed", "never"), default="always", help="when a tag is looked up anew"
+    )
+
+
 def configure_deploy(parser: argparse.ArgumentParser) -> None:
     """Arguments of ``deploy``."""
-    add_file_options(parser)
+    _add_shared_options(parser)
     parser.add_argument("-d", "--detach", action="store_true", help="do not wait")
     parser.add_argument(
         "--timeout",
@@ -50,17 +68,11 @@ def configure_deploy(parser: argparse.ArgumentParser) -> None:
         "--progress", choices=("auto", "tty", "plain", "json", "quiet"), default="auto", help="how progress is shown"
     )
     parser.add_argument("-q", "--quiet", action="store_true", help="same as --progress quiet")
-    parser.add_argument(
-        "--with-registry-auth", action="store_true", help="nodes pull with the logins that docker login left here"
-    )
-    parser.add_argument(
-        "--resolve-image", choices=("always", "changed", "never"), default="always", help="when a tag is looked up anew"
-    )
 
 
 def configure_plan(parser: argparse.ArgumentParser) -> None:
     """Arguments of ``plan``."""
-    add_file_options(parser)
+    _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
     parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
 
@@ -70,7 +82,25 @@ def _load(arguments: argparse.Namespace) -> LoadedStack:
     stack = load_stack(files, options)
     for warning in stack.warnings:
         print(f"warning: {warning}", file=sys.stderr)
+    if arguments.monitor:
+        _set_default_monitor(stack, arguments.monitor)
+    if arguments.with_registry_auth:
+        from orch_cli.deploy.registry_auth import add_logins
+
+        add_logins(stack.spec)
     return stack
+
+
+def _set_default_monitor(stack: LoadedStack, duration: str) -> None:
+    try:
+        period_ms = parse_duration_ms(duration)
+    except ValueError as error:
+        what = f"cannot read the monitor period {duration!r}"
+        raise UsageError(what, str(error), "set --monitor or ORCH_MONITOR to a duration such as 2s") from error
+    for service in stack.spec.services:
+        for config in (service.update, service.rollback):
+            if not config.HasField("monitor_ms"):
+                config.monitor_ms = period_ms
 
 
 def parse_timeout_s(text: str) -> float:
@@ -102,10 +132,6 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             from orch_cli.deploy.build import build_images
 
             await build_images(stub, arguments.host, stack.builds, always=arguments.build, quiet=arguments.quiet)
-        if arguments.with_registry_auth:
-            from orch_cli.deploy.registry_auth import add_logins
-
-            add_logins(stack.spec)
         answer = await _apply(stub, _request(stack, arguments), started + timeout_s)
         _print_changes(stack.spec.name, answer)
         if arguments.detach:
@@ -122,7 +148,7 @@ def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackReq
         source=source,
         author=_author(),
         prune=arguments.prune,
-        resolve_image=getattr(arguments, "resolve_image", "always"),
+        resolve_image=arguments.resolve_image,
     )
 
 

@@ -14,7 +14,6 @@ from typing import Final
 from orch_cli.output.tasks import state_word, task_name
 from orch_proto.modes import Slot, is_global, slot_of, wanted_tasks
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 
 NO_NODE = "no suitable node"
@@ -31,7 +30,7 @@ class Verdict(enum.Enum):
     ROLLING_BACK = "rolling back"
     PAUSED = "paused"
     ROLLED_BACK = "rolled back"
-    FAILED = "failed"  # what is missing will not be tried again
+    FAILED = "failed"  # what is missing keeps crashing, or will not be tried again
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,15 +77,8 @@ _GOING_NOWHERE: Final = {
 
 
 def is_current(task: Task, service: Service) -> bool:
-    """Whether a task runs what its service wants; a change of replicas, labels or placement outdates no task."""
-    if task.spec_version == service.spec_version:
-        return True
-    mine, wanted = TaskSpec(), TaskSpec()
-    mine.CopyFrom(task.spec)
-    wanted.CopyFrom(service.spec.task)
-    mine.ClearField("placement")
-    wanted.ClearField("placement")
-    return mine == wanted
+    """Whether a task was made from the current version of its service's template and ports."""
+    return task.spec_version == service.spec_version
 
 
 def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
@@ -96,6 +88,8 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     for task in tasks:
         (live if task.desired_state <= TaskState.TASK_STATE_RUNNING else ended).append(task)
     current = [task for task in live if is_current(task, service)]
+    if service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
+        current = [task for task in current if task.spec.placement == service.spec.task.placement]
     if is_global(service) and service.update_status.state == UpdateState.UPDATE_STATE_COMPLETED:
         current = live  # nodes that take no new tasks keep the old one
     running = sum(
@@ -111,7 +105,7 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     if given_up and not reason:
         last = max(given_up, key=lambda task: task.status.timestamp_unix_ms)
         why = last.status.error or state_word(last.status.state)
-        reason, failing = f"{_short_name(last)} failed: {why}; its restart policy allows no further try", last.id
+        reason, failing = f"{short_name(last)} failed: {why}; its restart policy allows no further try", last.id
     return ServiceProgress(
         name=service.spec.annotations.name,
         wanted=wanted,
@@ -165,7 +159,8 @@ def _verdict(
     if service.waits_for:
         return Verdict.WAITING
     missing = [task for task in live if task.status.state < TaskState.TASK_STATE_RUNNING]
-    settled = len(live) == len(current) == running and state != UpdateState.UPDATE_STATE_UPDATING
+    is_monitored = state == UpdateState.UPDATE_STATE_UPDATING and not (live and all(map(_is_verified, live)))
+    settled = len(live) == len(current) == running and not is_monitored
     if settled and running <= wanted <= running + done:
         return Verdict.CONVERGED
     if settled and given_up and running <= wanted <= running + done + given_up:
@@ -173,6 +168,13 @@ def _verdict(
     if missing and all(is_unplaced(task) for task in missing) and len(live) >= wanted:
         return Verdict.UNPLACED
     return Verdict.WORKING
+
+
+def _is_verified(task: Task) -> bool:
+    """Whether a task is healthy and has its limits, so that the rest of an update's monitor period can be skipped."""
+    limits = task.status.limits
+    has_limits = not task.limits_version or (limits.version == task.limits_version and not limits.error)
+    return has_limits and task.status.health.state == HealthState.HEALTH_STATE_HEALTHY
 
 
 def is_unplaced(task: Task) -> bool:
@@ -203,7 +205,7 @@ def _worst(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, 
     failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
     if failed is not None:
         why = failed.status.error or failed.status.message or state_word(failed.status.state)
-        return f"{_short_name(failed)} {state_word(failed.status.state)}: {why}", failed.id
+        return f"{short_name(failed)} {state_word(failed.status.state)}: {why}", failed.id
     task = max(waiting, key=_trouble)
     why = task.status.error or task.status.message or state_word(task.status.state)
     if task.status.health.state == HealthState.HEALTH_STATE_UNHEALTHY:
@@ -211,7 +213,7 @@ def _worst(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, 
     elif task.status.state == TaskState.TASK_STATE_STARTING and task.status.health.failing_streak:
         output = task.status.health.last_output.strip()
         why = f"the health check failed {task.status.health.failing_streak} times" + (f": {output}" if output else "")
-    return f"{_short_name(task)}: {why}", ""
+    return f"{short_name(task)}: {why}", ""
 
 
 def _trouble(task: Task) -> tuple[bool, bool, int]:
@@ -230,25 +232,24 @@ def _newest_failure(tasks: Iterable[Task], slots: set[Slot] | None) -> Task | No
     return max(failures, key=lambda task: task.status.timestamp_unix_ms, default=None)
 
 
-def _short_name(task: Task) -> str:
+def short_name(task: Task) -> str:
     """``web.2``: inside a stack's progress its name would only be noise."""
     name = task_name(task)
     stack = task.service_labels.get("com.docker.stack.namespace", "")
     return name.removeprefix(f"{stack}_") if stack else name
 
 
-def evaluate_stack(services: Iterable[Service], tasks: Mapping[str, Iterable[Task]]) -> list[ServiceProgress]:
-    """All services that are to stay, by name; ``tasks`` by service id."""
+def evaluate_services(services: Iterable[Service], tasks: Mapping[str, Iterable[Task]]) -> dict[str, ServiceProgress]:
+    """Returns the progress of each service that is not being removed, by name; ``tasks`` are by service id."""
     wanted = [service for service in services if not service.pending_delete]
     ordered = sorted(wanted, key=lambda service: service.spec.annotations.name)
-    found = {service.spec.annotations.name: evaluate_service(service, tasks.get(service.id, ())) for service in ordered}
-    _look_at_dependencies(ordered, found)
-    return list(found.values())
+    return {service.spec.annotations.name: evaluate_service(service, tasks.get(service.id, ())) for service in ordered}
 
 
-def _look_at_dependencies(services: Iterable[Service], found: dict[str, ServiceProgress]) -> None:
-    """Changes the verdicts that depend on other services: who others wait for to end, and who waits in vain."""
-    by_name = {service.spec.annotations.name: service for service in services}
+def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
+    """Returns the progress in ``own``, corrected for services that must complete and for those that wait in vain."""
+    found = dict(own)
+    by_name = {service.spec.annotations.name: service for service in services if not service.pending_delete}
     for service in by_name.values():
         for each in service.spec.depends_on:
             other = found.get(each.service)
@@ -270,3 +271,4 @@ def _look_at_dependencies(services: Iterable[Service], found: dict[str, ServiceP
         for name in held_up:
             found[name] = replace(found[name], verdict=Verdict.HELD_UP)
         waiting -= held_up  # who waits for these is held up as well
+    return list(found.values())

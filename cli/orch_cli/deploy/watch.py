@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncGenerator, Sequence
 from typing import TYPE_CHECKING, Final
@@ -80,7 +81,7 @@ def stack_filter(stack_id: str, name: str) -> Filter:
 
 
 async def follow(
-    stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], deadline: float
+    stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], deadline: float, *, tick_s: float = math.inf
 ) -> AsyncGenerator[None, None]:
     """Yields each time ``state`` changed, at most once in ``COALESCE_S``; survives restarts and changes of the manager.
 
@@ -89,6 +90,7 @@ async def follow(
         state: is kept up to date.
         filters: what to watch: `stack_filter`, or services by id.
         deadline: ``time.monotonic()`` at which it ends.
+        tick_s: also yields after this many seconds without a change.
 
     Raises:
         OrchError: when the manager refuses to be watched.
@@ -99,7 +101,7 @@ async def follow(
     try:
         while (remaining := deadline - time.monotonic()) > 0:
             waiter = waiter or asyncio.create_task(changed.wait())
-            await asyncio.wait({waiter, reader}, timeout=remaining, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({waiter, reader}, timeout=min(remaining, tick_s), return_when=asyncio.FIRST_COMPLETED)
             if reader.done():
                 reader.result()
                 return
@@ -109,6 +111,8 @@ async def follow(
                 if state.complete:
                     yield
                 await asyncio.sleep(COALESCE_S)
+            elif state.complete:
+                yield
     finally:
         for task in (reader, waiter):
             if task is not None:

@@ -15,6 +15,7 @@ from orch_proto import defaults
 from orch_proto.modes import Slot
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
+from orch_proto.updates import monitor_ms
 
 ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
@@ -58,10 +59,6 @@ def config_in_force(situation: Situation) -> UpdateConfig:
     return service.spec.rollback if rolling_back else service.spec.update
 
 
-def _monitor_ms(config: UpdateConfig) -> int:
-    return config.monitor_ms if config.HasField("monitor_ms") else defaults.UPDATE_MONITOR_MS
-
-
 def _deadline_ms(config: UpdateConfig) -> int:
     return (
         config.progress_deadline_ms if config.HasField("progress_deadline_ms") else defaults.UPDATE_PROGRESS_DEADLINE_MS
@@ -75,7 +72,7 @@ def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool
     # Of a task without a health check the word that it ran may have been overtaken by that of its end.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
     up_ms = task.running_since_unix_ms or (0 if has_check else task.status.container.started_at_unix_ms)
-    return not up_ms or task.status.timestamp_unix_ms - up_ms <= _monitor_ms(config)
+    return not up_ms or task.status.timestamp_unix_ms - up_ms <= monitor_ms(config)
 
 
 def _up_since_ms(task: Task) -> int:
@@ -192,7 +189,7 @@ def _judge(slots: Slots, config: UpdateConfig, progress: _Progress, decisions: D
     if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.wanted:
         return None
     since_ms = max(progress.last_up_ms, situation.service.update_status.started_at_unix_ms)
-    end_ms = since_ms + _monitor_ms(config)
+    end_ms = since_ms + monitor_ms(config)
     if situation.now_ms < end_ms:
         decisions.wake_at(end_ms)
         return None

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict, evaluate_service, evaluate_stack
+from orch_cli.deploy.convergence import ServiceProgress, Verdict, evaluate_service, evaluate_services
 from orch_cli.deploy.wait import is_stuck, judge
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, RestartCondition, TaskState, UpdateState
@@ -109,13 +109,15 @@ def test_nothing_wanted_is_converged_once_nothing_is_left() -> None:
 
 
 def test_tasks_of_an_older_specification_do_not_count() -> None:
-    """A task with an older program is not up to date; a change of replicas, labels or placement outdates no task."""
+    """A task of an older version is not up to date, even if only the ports differ; nor is one that must move."""
     service = make_service(1)
     old = make_task(make_service(1, image="web:0", version=4), 1, RUNNING)
     assert evaluate_service(service, [old]).running == 0
-    scaled = make_task(make_service(1, version=4), 1, RUNNING)
-    scaled.spec.placement.constraints.append("node.role==worker")
-    assert evaluate_service(service, [scaled]).verdict is Verdict.CONVERGED
+    assert evaluate_service(service, [make_task(make_service(1, version=4), 1, RUNNING)]).running == 0
+    misplaced = make_task(service, 1, RUNNING)
+    misplaced.spec.placement.constraints.append("node.role==worker")
+    service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    assert evaluate_service(service, [misplaced]).running == 0
 
 
 def test_a_running_update_is_waited_for() -> None:
@@ -208,7 +210,7 @@ def test_any_soup_of_tasks_is_judged(soup: list[tuple[int, TaskState.ValueType, 
     """Whatever tasks there are, running ones are counted rightly, and converged means exactly the wanted number."""
     service = make_service(3)
     tasks = [make_task(service, slot, state, desired) for slot, state, desired in soup]
-    (result,) = evaluate_stack([service], {service.id: tasks})
+    (result,) = evaluate_services([service], {service.id: tasks}).values()
     assert result.running == sum(state == desired == RUNNING for _, state, desired in soup)
     if result.verdict is Verdict.CONVERGED:
         assert result.running == 3
@@ -219,4 +221,4 @@ def test_any_soup_of_tasks_is_judged(soup: list[tuple[int, TaskState.ValueType, 
 
 def test_services_that_go_away_are_not_waited_for() -> None:
     """A service that is being removed is no part of the progress."""
-    assert evaluate_stack([make_service(pending_delete=True)], {}) == []
+    assert evaluate_services([make_service(pending_delete=True)], {}) == {}

@@ -1,39 +1,122 @@
-"""When a deploy may call a stack converged."""
+"""When a deploy may call a stack converged, and when it reports a crash."""
 
 from __future__ import annotations
 
 import pytest
 
-from orch_cli.deploy.wait import PROVEN_AFTER_S, unproven_for_s
+from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.monitor import TaskMonitor
+from orch_cli.deploy.wait import is_stuck, judge
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Task
+from orch_proto.objects_pb2 import Service, Task
 
-NOW_S = 1_000_000.0
+EPOCH_S = 1_000_000
 
 
-def running(age_s: float, health: types.HealthState.ValueType = types.HEALTH_STATE_NONE) -> Task:
-    return Task(
-        status=types.TaskStatus(
-            state=types.TASK_STATE_RUNNING,
-            timestamp_unix_ms=round((NOW_S - age_s) * 1000),
-            health=types.HealthStatus(state=health),
-        )
+class Stack:
+    """Services of one replica, and a monitor that began to watch before they had tasks."""
+
+    def __init__(self, *names: str) -> None:
+        self.services = {name: Service(id=name) for name in names}
+        self.tasks: dict[str, list[Task]] = {name: [] for name in names}
+        for name, service in self.services.items():
+            service.spec.annotations.name = name
+            service.spec.mode.replicated.replicas = 1
+            self._add(name)
+        self.monitor = TaskMonitor()
+        self.status(0)
+
+    def _add(self, name: str) -> Task:
+        count = len(self.tasks[name])
+        task = Task(id=f"{name}{count}", service_name=name, slot=1, restart_count=count)
+        task.desired_state = types.TASK_STATE_READY
+        self.tasks[name].append(task)
+        return task
+
+    def start(self, name: str) -> Task:
+        task = self.tasks[name][-1]
+        task.desired_state = task.status.state = types.TASK_STATE_RUNNING
+        task.running_since_unix_ms = EPOCH_S * 1000
+        return task
+
+    def end(self, name: str, *, code: int = 1, delay_s: int = 5) -> None:
+        task = self.tasks[name][-1]
+        task.desired_state, task.status.error = types.TASK_STATE_SHUTDOWN, f"exit {code}"
+        task.status.state = types.TASK_STATE_FAILED if code else types.TASK_STATE_COMPLETE
+        self._add(name).not_before_unix_ms = task.spec.restart.delay_ms = delay_s * 1000
+
+    def status(self, now_s: float) -> int | None:
+        services = list(self.services.values())
+        self.progress = self.monitor.evaluate(services, self.tasks, now_s=now_s, now_unix_s=EPOCH_S + now_s)
+        return judge(self.progress)
+
+
+@pytest.mark.parametrize("skew_s", [-3600, 0, 3600])
+@pytest.mark.parametrize("monitor_s", [None, 30])
+def test_a_new_task_must_stay_up_for_the_monitor_period(skew_s: int, monitor_s: int | None) -> None:
+    """The period is the service's, 5 s by default, whatever the node's clock says."""
+    stack = Stack("web")
+    if monitor_s:
+        stack.services["web"].spec.update.monitor_ms = monitor_s * 1000
+    stack.start("web").running_since_unix_ms += skew_s * 1000
+    end_s = 1 + (monitor_s or 5)
+    assert [stack.status(now_s) for now_s in (1, end_s - 0.1, end_s)] == [None, None, 0]
+
+
+def test_old_tasks_are_not_monitored() -> None:
+    """A deploy that changes nothing returns at once."""
+    stack = Stack("web")
+    stack.start("web")
+    stack.monitor = TaskMonitor()
+    assert stack.status(60) == 0
+
+
+@pytest.mark.parametrize("state", [types.UPDATE_STATE_COMPLETED, types.UPDATE_STATE_UPDATING])
+def test_a_passed_health_check_ends_the_wait(state: types.UpdateState.ValueType) -> None:
+    """A healthy task is not waited for, also in an update."""
+    stack = Stack("web")
+    stack.services["web"].update_status.state = state
+    stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
+    assert stack.status(0) == 0
+
+
+@pytest.mark.parametrize(("code", "words"), [(1, "failed 2 times in a row: exit 1"), (0, "keeps exiting with code 0")])
+def test_the_second_crash_fails_the_deploy(code: int, words: str) -> None:
+    """A crash loop is reported even if the next attempt already runs."""
+    stack = Stack("web")
+    stack.end("web", code=code)
+    assert stack.status(1) is None
+    stack.end("web", code=code)
+    stack.start("web")
+    assert stack.status(7) == 1
+    assert words in stack.progress[0].reason
+    assert stack.progress[0].failing_task == "web1"
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_long_restart_delay_is_not_waited_for(code: int) -> None:
+    """The first exit code decides when the next run is an hour away."""
+    stack = Stack("web")
+    stack.end("web", code=code, delay_s=3600)
+    assert stack.status(1) == code
+
+
+def test_crashes_are_tolerated_while_other_services_start() -> None:
+    """A program that exits until its database is up gets another attempt afterwards."""
+    stack = Stack("db", "web")
+    for now_s in (0, 5, 10):
+        stack.end("web")
+        assert stack.status(now_s) is None
+    stack.start("db").status.health.state = types.HEALTH_STATE_HEALTHY
+    assert stack.status(12) is None
+    stack.start("web")
+    assert [stack.status(15), stack.status(20)] == [None, 0]
+
+
+def test_a_failure_ends_the_wait_beside_other_problems() -> None:
+    """A failed service beside a paused or unplaced one does not run into the timeout."""
+    failed, paused, unplaced = (
+        ServiceProgress("x", 1, 0, 0, verdict) for verdict in (Verdict.FAILED, Verdict.PAUSED, Verdict.UNPLACED)
     )
-
-
-def test_a_task_without_a_health_check_must_run_a_moment() -> None:
-    """The youngest such task decides how long is still to be waited."""
-    tasks = [running(10.0), running(0.2), running(0.4)]
-    assert unproven_for_s(tasks, NOW_S) == pytest.approx(PROVEN_AFTER_S - 0.2)
-
-
-def test_a_healthy_task_has_proved_itself() -> None:
-    """What a health check has found healthy is not waited for, nor what is not running at all."""
-    ended = Task(status=types.TaskStatus(state=types.TASK_STATE_FAILED, timestamp_unix_ms=round(NOW_S * 1000)))
-    assert unproven_for_s([running(0.0, types.HEALTH_STATE_HEALTHY), ended], NOW_S) <= 0
-    assert unproven_for_s([], NOW_S) == 0
-
-
-def test_clocks_that_differ_do_not_prolong_the_wait() -> None:
-    """A node whose clock is an hour ahead makes a deploy wait no longer than a task that has started just now."""
-    assert unproven_for_s([running(-3600.0)], NOW_S) == PROVEN_AFTER_S
+    assert judge([failed, paused]) == 1
+    assert is_stuck([failed, unplaced])

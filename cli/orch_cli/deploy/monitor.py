@@ -1,0 +1,154 @@
+"""Monitors new tasks, so that a deploy succeeds only if they stay up and fails quickly if they do not. No I/O.
+
+A task is stable when its health check has passed, or when it has run for its service's ``update_config.monitor``.
+One crash does not fail a deploy: many programs exit until their database is up, and rely on being restarted.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from orch_cli.deploy.convergence import (
+    ServiceProgress,
+    Verdict,
+    apply_dependencies,
+    evaluate_services,
+    is_current,
+    short_name,
+)
+from orch_proto import defaults
+from orch_proto.modes import Slot, slot_of
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import (
+    HEALTH_STATE_HEALTHY,
+    TASK_STATE_COMPLETE,
+    TASK_STATE_FAILED,
+    TASK_STATE_REJECTED,
+    TASK_STATE_RUNNING,
+    UPDATE_STATE_UPDATING,
+)
+from orch_proto.updates import monitor_ms
+
+
+@dataclass(frozen=True, slots=True)
+class _Restart:
+    """A task that ended by itself, and its replacement, which is not stable yet."""
+
+    ended: Task
+    replacement: Task
+
+    @property
+    def delay_ms(self) -> int:
+        """The restart delay that holds the replacement back; 0 once it may start."""
+        task = self.replacement
+        return task.not_before_unix_ms - task.meta.created_at_unix_ms if task.desired_state < TASK_STATE_RUNNING else 0
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether the program succeeded and its policy repeats it much later, which is Swarm's idiom for cron."""
+        delay_ms = min(self.delay_ms, self.ended.spec.restart.delay_ms)
+        return self.ended.status.state == TASK_STATE_COMPLETE and delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
+
+    @property
+    def reason(self) -> str:
+        """What happened, for the user."""
+        name, status = short_name(self.ended), self.ended.status
+        if status.state == TASK_STATE_COMPLETE:
+            return f"{name} keeps exiting with code 0 (to run it once, set restart_policy.condition to on-failure)"
+        times = f" {self.ended.restart_count + 1} times in a row" if self.ended.restart_count else ""
+        return f"{name} failed{times}: {status.error or status.message} (it will be restarted)"
+
+
+class TaskMonitor:
+    """Remembers when tasks were first seen during one wait, so that it does not depend on the clocks of nodes."""
+
+    def __init__(self) -> None:
+        self._up_since_s: dict[str, float] = {}
+        #: Ended tasks that get another attempt, with the longest restart delay to wait for, in milliseconds.
+        self._tolerated: dict[str, int] = {}
+        self._is_first = True
+
+    def evaluate(
+        self, services: Sequence[Service], tasks: Mapping[str, Sequence[Task]], *, now_s: float, now_unix_s: float
+    ) -> list[ServiceProgress]:
+        """Returns the progress of each service, ordered by name.
+
+        Args:
+            services: the services that are waited for.
+            tasks: all their tasks, by service id.
+            now_s: monotonic time.
+            now_unix_s: wall-clock time; only gives the age of tasks that already run at the first call.
+        """
+        found = evaluate_services(services, tasks)
+        restarting: list[tuple[Service, list[_Restart]]] = []
+        others_starting = False
+        for service in services:
+            name = service.spec.annotations.name
+            own = [task for task in tasks.get(service.id, ()) if is_current(task, service)]
+            self._note_running(own, now_s, now_unix_s)
+            if name not in found or found[name].verdict not in (Verdict.CONVERGED, Verdict.WORKING):
+                continue
+            if service.spec.mode.WhichOneof("mode") in ("replicated_job", "global_job"):
+                continue  # a job is judged by its completions
+            left_s = {task.id: self._left_s(task, service, now_s) for task in own}
+            unstable = [task for task in own if task.desired_state <= TASK_STATE_RUNNING and left_s[task.id] > 0]
+            if unstable and found[name].verdict is Verdict.CONVERGED:
+                reason = f"checking that new tasks stay up for {monitor_ms(service.spec.update) / 1000:g} s"
+                found[name] = replace(found[name], verdict=Verdict.WORKING, reason=reason)
+            if restarts := _restarts(own, unstable):
+                restarting.append((service, restarts))
+            elif found[name].verdict is Verdict.WORKING:
+                others_starting = True
+        for service, restarts in restarting:
+            name = service.spec.annotations.name
+            if others_starting or self._is_first:
+                wait_ms = defaults.DEPLOY_STARTUP_WAIT_MS if others_starting else defaults.DEPLOY_RESTART_WAIT_MS
+                self._tolerated.update({each.ended.id: wait_ms for each in restarts})
+            found[name] = self._judge_restarts(service, found[name], restarts)
+        self._is_first = False
+        return apply_dependencies(services, found)
+
+    def _note_running(self, tasks: Sequence[Task], now_s: float, now_unix_s: float) -> None:
+        for task in tasks:
+            if task.status.state == TASK_STATE_RUNNING and task.id not in self._up_since_s:
+                since_ms = task.running_since_unix_ms or task.status.timestamp_unix_ms
+                age_s = max(0.0, now_unix_s - since_ms / 1000) if self._is_first else 0.0
+                self._up_since_s[task.id] = now_s - age_s
+
+    def _left_s(self, task: Task, service: Service, now_s: float) -> float:
+        """Seconds until the task is stable."""
+        if task.status.state != TASK_STATE_RUNNING:
+            return math.inf
+        if task.status.health.state == HEALTH_STATE_HEALTHY:
+            return 0.0
+        return self._up_since_s[task.id] + monitor_ms(service.spec.update) / 1000 - now_s
+
+    def _judge_restarts(self, service: Service, progress: ServiceProgress, restarts: list[_Restart]) -> ServiceProgress:
+        is_updating = service.update_status.state == UPDATE_STATE_UPDATING
+        crashes = [each for each in restarts if not each.is_periodic]
+        if not crashes and len(restarts) >= progress.wanted:
+            return replace(progress, verdict=Verdict.CONVERGED, reason="")
+        for crash in crashes:
+            repeated = crash.ended.restart_count > 0 and crash.ended.id not in self._tolerated
+            too_late = crash.delay_ms > self._tolerated.get(crash.ended.id, defaults.DEPLOY_RESTART_WAIT_MS)
+            # The first failure in an update is left to its failure action.
+            if repeated or (too_late and not is_updating):
+                return replace(progress, verdict=Verdict.FAILED, reason=crash.reason, failing_task=crash.ended.id)
+        return progress
+
+
+def _restarts(tasks: Sequence[Task], unstable: Sequence[Task]) -> list[_Restart]:
+    """Pairs each unstable task that is a restart with the task that ended before it."""
+    last_ended: dict[Slot, Task] = {
+        slot_of(task): task
+        for task in sorted(tasks, key=lambda task: task.meta.created_at_unix_ms)
+        if task.status.state in (TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED)
+        and task.desired_state > TASK_STATE_RUNNING
+    }
+    return [
+        _Restart(last_ended[slot_of(task)], task)
+        for task in unstable
+        if task.restart_count and slot_of(task) in last_ended
+    ]
