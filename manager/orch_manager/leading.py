@@ -14,6 +14,7 @@ from orch_manager.dispatcher.hub import Hub
 from orch_manager.keepers.nodes import NodeKeeper
 from orch_manager.keepers.reaper import TaskReaper
 from orch_manager.keepers.removal import Removal
+from orch_manager.keepers.volume_claims import VolumeClaimRecorder
 from orch_manager.loops import LoopDriver
 from orch_manager.metrics import ManagerMetrics
 from orch_manager.orchestrator.loop import Orchestrator
@@ -103,6 +104,7 @@ class Leading:
         if period_ms:
             self._hub.set_heartbeat_period(period_ms)
         loops = (
+            VolumeClaimRecorder(),
             Orchestrator(self._metrics.task_failed),
             Allocator(),
             Scheduler(self._metrics.scheduled),

@@ -590,6 +590,7 @@ class UpdateRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
     RESTART_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
     version_index: _builtins.int
@@ -598,6 +599,8 @@ class UpdateRequest(_message.Message):
     """Services only: go back to the previous spec; `spec` is then left out."""
     restart: _builtins.bool
     """Services only: new tasks of the same spec, as in an update; `spec` is then left out."""
+    force: _builtins.bool
+    """Nodes only: drain even if tasks leave the data of their local volumes behind."""
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     def __init__(
@@ -609,10 +612,11 @@ class UpdateRequest(_message.Message):
         spec: Global___Spec | None = ...,
         rollback: _builtins.bool = ...,
         restart: _builtins.bool = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "kind", b"kind", "restart", b"restart", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "kind", b"kind", "restart", b"restart", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -558,6 +558,7 @@ class Node(_message.Message):
     MANAGER_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
+    VOLUME_CLAIMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     """Role in force; follows spec.desired_role."""
@@ -573,6 +574,10 @@ class Node(_message.Message):
     def manager(self) -> Global___ManagerStatus: ...
     @_builtins.property
     def certificate(self) -> Global___NodeCertificate: ...
+    @_builtins.property
+    def volume_claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeClaim]:
+        """The named local volumes whose data is on this node."""
+
     def __init__(
         self,
         *,
@@ -584,14 +589,46 @@ class Node(_message.Message):
         manager: Global___ManagerStatus | None = ...,
         certificate: Global___NodeCertificate | None = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
+        volume_claims: _abc.Iterable[Global___VolumeClaim] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "id", b"id", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "id", b"id", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "volume_claims", b"volume_claims"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class VolumeClaim(_message.Message):
+    """Records that a slot of a service last used a named local volume on a node. Outlives tasks, services and stacks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    RELEASED_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    service_name: _builtins.str
+    slot: _builtins.int
+    released: _builtins.bool
+    """A forced drain allows the slot to start elsewhere without this data."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        service_name: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        released: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["released", b"released", "service_name", b"service_name", "slot", b"slot", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeClaim: _TypeAlias = VolumeClaim  # noqa: Y015
 
 @_typing.final
 class JobStatus(_message.Message):

@@ -1004,11 +1004,14 @@ class Placement(_message.Message):
     PLATFORMS_FIELD_NUMBER: _builtins.int
     STRATEGY_FIELD_NUMBER: _builtins.int
     IMAGE_ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    IGNORE_VOLUME_LOCATION_FIELD_NUMBER: _builtins.int
     max_replicas_per_node: _builtins.int
     """0: no limit."""
     strategy: Global___PlacementStrategy.ValueType
     image_architecture: _builtins.str
     """Of the pinned image, if no other kind of machine can find its own by the same digest; set with that."""
+    ignore_volume_location: _builtins.bool
+    """`x-orch.volume: any`: tasks need not stay on the node that holds their named local volumes."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"node.role == manager"; all must hold."""
@@ -1028,10 +1031,11 @@ class Placement(_message.Message):
         platforms: _abc.Iterable[Global___Platform] | None = ...,
         strategy: Global___PlacementStrategy.ValueType = ...,
         image_architecture: _builtins.str = ...,
+        ignore_volume_location: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "preferences", b"preferences", "strategy", b"strategy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "preferences", b"preferences", "strategy", b"strategy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1627,6 +1631,7 @@ class Mount(_message.Message):
     BIND_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     TMPFS_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     type: Global___MountType.ValueType
     source: _builtins.str
     """Host path, volume name or image reference; empty: anonymous volume or tmpfs."""
@@ -1638,6 +1643,8 @@ class Mount(_message.Message):
     def volume(self) -> Global___VolumeOptions: ...
     @_builtins.property
     def tmpfs(self) -> Global___TmpfsOptions: ...
+    @_builtins.property
+    def image(self) -> Global___ImageMountOptions: ...
     def __init__(
         self,
         *,
@@ -1648,14 +1655,39 @@ class Mount(_message.Message):
         bind: Global___BindOptions | None = ...,
         volume: Global___VolumeOptions | None = ...,
         tmpfs: Global___TmpfsOptions | None = ...,
+        image: Global___ImageMountOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "tmpfs", b"tmpfs", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "image", b"image", "tmpfs", b"tmpfs", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs", b"tmpfs", "type", b"type", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "image", b"image", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs", b"tmpfs", "type", b"type", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Mount: _TypeAlias = Mount  # noqa: Y015
+
+@_typing.final
+class ImageMountOptions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBPATH_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    subpath: _builtins.str
+    """Path inside the image to mount instead of its root."""
+    digest: _builtins.str
+    """Set at deploy, like ContainerSpec.image_digest."""
+    def __init__(
+        self,
+        *,
+        subpath: _builtins.str = ...,
+        digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "subpath", b"subpath"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageMountOptions: _TypeAlias = ImageMountOptions  # noqa: Y015
 
 @_typing.final
 class HealthConfig(_message.Message):

@@ -164,6 +164,13 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
+    _add_force(parser)
+
+
+def _add_force(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="drain even if tasks leave the data of their local volumes behind"
+    )
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
@@ -174,7 +181,14 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     if not (arguments.availability or labels or arguments.label_rm):
         raise UsageError("nothing to change", "no flag is given", "see `orch node update --help`")
     async with control(arguments.host) as stub:
-        await _change(stub, arguments.reference, _availability(arguments.availability), labels, arguments.label_rm)
+        await _change(
+            stub,
+            arguments.reference,
+            _availability(arguments.availability),
+            labels,
+            arguments.label_rm,
+            force=arguments.force,
+        )
     print(arguments.reference)
     return EXIT_OK
 
@@ -191,9 +205,11 @@ async def _change(
     availability: NodeAvailability.ValueType | None,
     add: Mapping[str, str],
     remove: list[str],
+    *,
+    force: bool,
 ) -> None:
     """Reads the node, changes its specification, and writes it with the version that was read."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S
+    from orch_cli.commands.common import CALL_TIMEOUT_S, note
     from orch_cli.connection import calling
     from orch_proto.control_pb2 import Spec, UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
@@ -214,16 +230,18 @@ async def _change(
                 )
             del spec.annotations.labels[name]
         request = UpdateRequest(
-            kind=OBJECT_KIND_NODE, id=node.id, version_index=node.meta.version_index, spec=Spec(node=spec)
+            kind=OBJECT_KIND_NODE, id=node.id, version_index=node.meta.version_index, spec=Spec(node=spec), force=force
         )
         try:
             with calling(f"update the node {reference}"):
-                await stub.Update(request, timeout=CALL_TIMEOUT_S)
+                response = await stub.Update(request, timeout=CALL_TIMEOUT_S)
         except OutOfDate:
             # Its status changes by itself all the time; ours is still the newest wish.
             if attempt == 2:
                 raise
         else:
+            for warning in response.warnings:
+                note(f"warning: {warning}")
             return
 
 
@@ -231,21 +249,26 @@ def _configure_references(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NODE", nargs="+", help="self, name, id or beginning of an id")
 
 
-async def _set_availability(arguments: argparse.Namespace, word: str) -> int:
+def _configure_drain(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
+    _add_force(parser)
+
+
+async def _set_availability(arguments: argparse.Namespace, word: str, *, force: bool = False) -> int:
     from orch_cli.commands.common import for_each
     from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
 
         async def one(reference: str) -> None:
-            await _change(stub, reference, _availability(word), {}, [])
+            await _change(stub, reference, _availability(word), {}, [], force=force)
             print(reference)
 
         return await for_each(arguments.references, one)
 
 
 async def _run_drain(arguments: argparse.Namespace) -> int:
-    return await _set_availability(arguments, "drain")
+    return await _set_availability(arguments, "drain", force=arguments.force)
 
 
 async def _run_activate(arguments: argparse.Namespace) -> int:
@@ -270,7 +293,7 @@ VERBS: Final[Mapping[str, Verb]] = {
     "ps": Verb(_configure_ps, _run_ps),
     "inspect": Verb(_configure_inspect, _run_inspect),
     "update": Verb(_configure_update, _run_update),
-    "drain": Verb(_configure_references, _run_drain),
+    "drain": Verb(_configure_drain, _run_drain),
     "activate": Verb(_configure_references, _run_activate),
     "info": Verb(_configure_info, _run_info),
 }

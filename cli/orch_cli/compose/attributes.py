@@ -275,6 +275,7 @@ DEPLOY: Final[Table] = {
 }
 
 X_ORCH: Final[Table] = {
+    "volume": yes(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
     "stop_delay": yes(note="time between leaving the load balancer and the stop signal"),
     "proxy_protocol": yes(note="v1, v2: how tasks are told who calls a published TCP port"),
     "disconnect_grace": yes(note="how long a node may be away before its tasks are replaced"),

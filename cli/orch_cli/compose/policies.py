@@ -251,6 +251,7 @@ def read_placement(service: View, deploy: View) -> Placement | None:
     """Constraints, preferences, the limit per node, and the platform."""
     view = deploy.view("placement")
     result = Placement(max_replicas_per_node=view.integer("max_replicas_per_node") or 0)
+    result.ignore_volume_location = service.view("x-orch").choice("volume", ("pinned", "any")) == "any"
     for node, path in view.items("constraints"):
         if isinstance(node, ScalarNode):
             problem, constraint = check_constraint(node.text)

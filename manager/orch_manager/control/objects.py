@@ -19,6 +19,7 @@ from orch_manager.control.queries import kind_of, label_of, name_of, resolve
 from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode, with_new_spec
 from orch_manager.control.stacks.images import Pin, look_up
 from orch_manager.control.stacks.ports import check_ports
+from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
 from orch_manager.orchestrator.dependencies import begin_waiting
@@ -179,17 +180,18 @@ class Objects:
             _check(label_of(kind), spec, what)
             if kind is Service:
                 spec = await self._resolved_service(spec, what)
+
+        def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
+            item: Any = transaction.edit(kind, present.id)
+            warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
+            return self._write_update(transaction, request, item, spec=spec, what=what), warnings
+
         with told_as(what):
-            written: StoreObject = await self._store.update(
-                lambda transaction: self._write_update(
-                    transaction, request, transaction.edit(kind, present.id), spec=spec, what=what
-                ),
-                reason=f"update {label_of(kind)}",
-            )
+            written, warnings = await self._store.update(write, reason=f"update {label_of(kind)}")
         _log.info("updated", kind=label_of(kind), name=name_of(present), id=present.id)
         updated = self._as_it_is(written)
         if isinstance(present, Node) and isinstance(updated, Node):
-            return updated, self._nodes.warnings(self._store, present, updated)
+            return updated, warnings + self._nodes.warnings(self._store, present, updated)
         return updated, []
 
     @staticmethod
@@ -338,12 +340,15 @@ class Objects:
             return item.id, name_of(item)
 
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None
+        warnings = []
+        if node is not None and not removal_refusal(node, force=request.force):
+            warnings = check_node_removal(self._store, node, what, force=request.force)
         with told_as(what):
             if node is not None:
                 await self._nodes.leave_managers(self._store, node, what, force=request.force)
             object_id, name = await self._store.update(write, reason=f"remove {label_of(kind)}")
         _log.info("removed", kind=label_of(kind), name=name, id=object_id)
-        return object_id, name, self._nodes.warnings(self._store, node, None)
+        return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
 
 
 def _refuse_without_address(what: str, check: Callable[[], None]) -> None:

@@ -13,6 +13,7 @@ from orch_manager.control.objects import Objects
 from orch_manager.control.queries import kind_of, predicate, public, resolve
 from orch_manager.control.stacks.service import Stacks
 from orch_manager.control.streams import Streams
+from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
@@ -172,7 +173,12 @@ class ControlService(ControlServicer):
         """Puts a small question to nodes."""
         del context
         nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
-        return control.CallNodesResponse(answers=await self._calls.ask_all(nodes, request.call))
+        answers = await self._calls.ask_all(nodes, request.call)
+        if removed_from := [answer.node_id for answer in answers if answer.result.HasField("volume_remove")]:
+            volume = request.call.volume_remove.name
+            with told_as(f"cannot record the removal of volume {volume}"):
+                await self._store.update(lambda tx: drop_claims(tx, volume, removed_from), reason="remove volume")
+        return control.CallNodesResponse(answers=answers)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
         """Streams log lines."""

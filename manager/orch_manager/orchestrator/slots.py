@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from orch_manager import tasks as states
 from orch_manager.scheduler.constraints import first_broken
+from orch_manager.scheduler.volumes import stays_with_volumes
 from orch_proto import defaults, restart
 from orch_proto.modes import Slot, is_global, slot_of
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
@@ -369,7 +370,9 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
     idle = sorted(
         (slot for slot in occupied if slot not in best or best[slot].status.state != states.RUNNING), reverse=True
     )
-    removed.update(idle[:surplus])
+    # Scaling up fills the lowest slots, so those must be the ones whose volumes stayed in use.
+    first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else idle
+    removed.update(first_to_go[:surplus])
     while len(removed) < surplus:
         crowded = max(
             (slot for slot in occupied if slot not in removed), key=lambda slot: (per_node[best[slot].node_id], slot)

@@ -53,6 +53,7 @@ class Scheduler:
             self._retry()
         elif isinstance(old, Node):
             self._nodes.drop_node(object_id)
+            self._retry()  # tasks may have waited for its volumes
 
     def _observe_task(self, task_id: str, old: StoreObject | None, task: Task | None) -> None:
         if task is None:

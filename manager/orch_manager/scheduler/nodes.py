@@ -6,6 +6,7 @@ from collections import Counter, deque
 from collections.abc import Iterable
 
 from orch_manager import tasks as states
+from orch_manager.scheduler.volumes import VolumeIndex
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.published_ports import HostPort, place_of
@@ -91,6 +92,13 @@ class NodeInfo:
             return False
         return len(times) == defaults.FAULTY_NODE_FAILURES and times[0] >= now_ms - defaults.FAULTY_NODE_WINDOW_MS
 
+    def is_stopping_slot_of(self, task: Task) -> bool:
+        """Whether an earlier task of the same slot was told to stop here and has not ended yet."""
+        return any(
+            not wanted and other.slot == task.slot and other.service_name == task.service_name
+            for other, wanted in self._held.values()
+        )
+
     @property
     def task_ids(self) -> Iterable[str]:
         """Ids of the tasks that take room here."""
@@ -102,11 +110,13 @@ class NodeSet:
 
     def __init__(self) -> None:
         self.infos: dict[str, NodeInfo] = {}
+        self.volumes = VolumeIndex()
         self._where: dict[str, str] = {}
         self._failed: set[str] = set()
 
     def put_node(self, node: Node) -> None:
         """A node was made or changed."""
+        self.volumes.put_node(node)
         info = self.infos.get(node.id)
         if info is None:
             self.infos[node.id] = NodeInfo(node)
@@ -115,8 +125,10 @@ class NodeSet:
 
     def drop_node(self, node_id: str) -> None:
         """A node is gone."""
+        self.volumes.drop(node_id)
         info = self.infos.pop(node_id, None)
         for task_id in list(info.task_ids) if info else ():
+            self.volumes.drop(task_id)
             self._where.pop(task_id, None)
 
     def put_task(self, task: Task, now_ms: int) -> None:
@@ -127,10 +139,12 @@ class NodeSet:
         # A task of a global service names its node from the beginning, and is there once that was found to suit it.
         info = self.infos.get(task.node_id) if task.status.state >= states.ASSIGNED else None
         if info is None:
+            self.volumes.drop(task.id)
             self._where.pop(task.id, None)
             return
         self._where[task.id] = task.node_id
         info.put(task)
+        self.volumes.put_task(task)
         if states.failed(task) and task.id not in self._failed:
             self._failed.add(task.id)
             at_ms = task.status.timestamp_unix_ms or now_ms
@@ -140,5 +154,6 @@ class NodeSet:
         """A task is gone from the store."""
         node_id = self._where.pop(task_id, None)
         self._failed.discard(task_id)
+        self.volumes.drop(task_id)
         if node_id is not None and node_id in self.infos:
             self.infos[node_id].drop(task_id)

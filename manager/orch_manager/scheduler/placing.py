@@ -12,9 +12,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from orch_manager.scheduler.affinity import Affinities
 from orch_manager.scheduler.constraints import preference_value
 from orch_manager.scheduler.filters import Demand, explain, refusal, refusal_after_placing
 from orch_manager.scheduler.nodes import NodeInfo, NodeSet
+from orch_manager.scheduler.volumes import local_volumes, stays_with_volumes
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskState
 
@@ -98,11 +100,13 @@ def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
     return [] if info is None else [info]
 
 
-def _place_group(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> None:
+def _place_group(
+    group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome, only: Sequence[str] = ()
+) -> None:
     demand = Demand.of(group[0])
     reasons: Counter[str] = Counter()
     fitting = []
-    for info in _candidates(group[0], nodes):
+    for info in [nodes.infos[node_id] for node_id in only] or _candidates(group[0], nodes):
         name, reason = refusal(demand, info)
         if reason:
             reasons[reason] += 1
@@ -120,6 +124,10 @@ def _place_group(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Ou
         placed = Task(id=task.id, service_id=task.service_id, spec_version=task.spec_version, node_id=rank[3])
         placed.spec.resources.CopyFrom(task.spec.resources)
         placed.endpoint.CopyFrom(task.endpoint)
+        if task.spec.container.mounts:
+            placed.spec.container.mounts.extend(task.spec.container.mounts)
+            placed.service_name, placed.slot = task.service_name, task.slot
+            placed.service_labels.update(task.service_labels)
         placed.desired_state = TaskState.TASK_STATE_RUNNING
         placed.status.state = TaskState.TASK_STATE_ASSIGNED
         nodes.put_task(placed, now_ms)
@@ -131,6 +139,27 @@ def _place_group(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Ou
         else:
             heapq.heappush(path[-1].heap, _rank(demand, info, now_ms))
         outcome.placements.append(Placement(task, rank[3], f"assigned to {info.node.description.hostname or rank[3]}"))
+
+
+def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> None:
+    """Places tasks on the nodes that hold their data, then spreads those that have no data yet."""
+    by_volumes: dict[tuple[str, ...], list[Task]] = {}
+    for task in group:
+        by_volumes.setdefault(tuple(local_volumes(task)), []).append(task)
+    unrestricted = []
+    for tasks in by_volumes.values():
+        affinities = Affinities(tasks[0], nodes)
+        for task in sorted(tasks, key=affinities.has_claim, reverse=True):
+            affinity = affinities.of(task)
+            if not affinity.node_ids:
+                unrestricted.append(task)
+            elif reason := affinities.waiting_reason(task, affinity):
+                outcome.filtered["volume"] += len(affinity.node_ids)
+                outcome.placements.append(Placement(task, "", reason))
+            else:
+                _place_group([task], nodes, now_ms, outcome, affinity.node_ids)
+    if unrestricted:
+        _place_group(unrestricted, nodes, now_ms, outcome)
 
 
 def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> Outcome:
@@ -147,6 +176,11 @@ def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> Outcome:
         key = (task.service_id, task.spec_version, task.spec.placement.SerializeToString(), task.node_id)
         groups.setdefault(key, []).append(task)
     outcome = Outcome()
+    # Tasks with volumes have the least choice, so they go first. Those with constraints decide where a new shared
+    # volume is created.
+    stateful = [key for key, group in groups.items() if stays_with_volumes(group[0].spec)]
+    for key in sorted(stateful, key=lambda key: not groups[key][0].spec.placement.constraints):
+        _place_with_volumes(groups.pop(key), nodes, now_ms, outcome)
     for group in groups.values():
         _place_group(group, nodes, now_ms, outcome)
     return outcome

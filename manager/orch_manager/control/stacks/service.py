@@ -214,7 +214,8 @@ class Stacks:
 
 def _place(service: Service, kept: Collection[Slot], nodes: NodeSet, now_ms: int) -> PlacementPlan:
     """Places what the service would have besides the tasks of the slots that are kept."""
-    slots: Sequence[Slot] = range(1, wanted_replicas(service) - len(kept) + 1)
+    free = [slot for slot in range(1, wanted_replicas(service) + 1) if slot not in kept]
+    slots: Sequence[Slot] = free[: max(0, wanted_replicas(service) - len(kept))]
     if is_global(service):
         every = {info.node.id: info.node for info in nodes.infos.values()}
         slots = [node_id for node_id in nodes_for(service, every) if node_id not in kept]

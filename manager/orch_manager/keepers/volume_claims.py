@@ -1,0 +1,81 @@
+"""Records on each node which slots have used its named local volumes, so that the scheduler returns them there."""
+# ruff: noqa: ARG002 - every loop has the same methods
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from orch_manager import tasks as states
+from orch_manager.scheduler.volumes import local_volumes
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import Reader
+from orch_manager.workspace import Workspace
+from orch_proto.objects_pb2 import Node, Task, VolumeClaim
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+
+#: States in which a program may have written data. A rejected task never ran, so its slot may try another node.
+_STARTED: Final = (states.STARTING, states.RUNNING, states.COMPLETE, states.FAILED)
+#: Volume, service name and slot.
+_Key = tuple[str, str, int]
+
+
+class VolumeClaimRecorder:
+    """A `ControlLoop`. It steps first, so that a claim is recorded before its task is replaced."""
+
+    def __init__(self) -> None:
+        #: The node id of each claim that is still to be recorded.
+        self._pending: dict[_Key, str] = {}
+
+    def reset(self, reader: Reader) -> None:
+        """Looks at all tasks, including those started by a version that recorded no claims."""
+        self._pending.clear()
+        for task in sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms):
+            self.observe(Task, task.id, None, task)
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Notes the volumes of a task that has just started."""
+        if not isinstance(new, Task) or new.status.state not in _STARTED or not states.is_wanted(new):
+            return
+        if not isinstance(old, Task) or old.status.state not in _STARTED:
+            for volume in local_volumes(new):
+                self._pending[volume, new.service_name, new.slot] = new.node_id
+
+    def has_work(self) -> bool:
+        """Whether claims wait to be recorded."""
+        return bool(self._pending)
+
+    def step(self, workspace: Workspace) -> int | None:
+        """Adds each claim to its node and removes it from the node that had it before."""
+        if not self._pending:
+            return None
+        nodes = workspace.all(Node)
+        usable = {node.id for node in nodes if node.spec.availability != NODE_AVAILABILITY_DRAIN}
+        self._pending = {key: node_id for key, node_id in self._pending.items() if node_id in usable}
+        for node in nodes:
+            claims = self._updated_claims(node)
+            if claims != list(node.volume_claims):
+                if not workspace.may_touch(Node, node.id):
+                    return workspace.now_ms
+                edited = workspace.edit(node)
+                set_claims(edited, claims)
+                workspace.put(edited)
+        self._pending.clear()
+        return None
+
+    def _updated_claims(self, node: Node) -> list[VolumeClaim]:
+        claims = {(claim.volume, claim.service_name, claim.slot): claim for claim in node.volume_claims}
+        moved = {key for key in claims if self._pending.get(key, node.id) != node.id}
+        # Once a released volume is in use elsewhere, this copy is stale for every service that shared it.
+        in_use = {volume for volume, _, _ in self._pending}
+        kept = [
+            claim for key, claim in claims.items() if key not in moved and not (claim.released and key[0] in in_use)
+        ]
+        added = [key for key, node_id in self._pending.items() if node_id == node.id and key not in claims]
+        return kept + [VolumeClaim(volume=volume, service_name=name, slot=slot) for volume, name, slot in added]
+
+
+def set_claims(node: Node, claims: Sequence[VolumeClaim]) -> None:
+    """Replaces the claims of a node that is being edited."""
+    node.ClearField("volume_claims")
+    node.volume_claims.extend(claims)

@@ -1,0 +1,101 @@
+"""Volume drivers and the ``type``, ``device`` and ``o`` options of the local driver.
+
+The options are those of Docker's local driver (``docker volume create``, "Driver-specific options").
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Mapping, MutableMapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
+
+LOCAL: Final = "local"
+LOCAL_OPTIONS: Final = ("type", "device", "o")
+NETWORK_TYPES: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph"})
+DISK_TYPES: Final = frozenset(
+    {"btrfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "iso9660", "ntfs3", "squashfs", "udf", "vfat", "xfs"}
+)
+#: Shown in place of a password.
+REDACTED: Final = "(hidden)"
+_SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)
+#: One mount option. CIFS writes a comma inside a password as two commas.
+_OPTION: Final = re.compile(r"[^,](?:,,|[^,])*")
+
+
+@dataclass(frozen=True, slots=True)
+class FileSystem:
+    """A file system that backs a volume, as mount(8) would be given it."""
+
+    type: str
+    device: str
+    #: May contain passwords.
+    options: tuple[str, ...] = field(default=(), repr=False)
+
+    @staticmethod
+    def parse(options: Mapping[str, str]) -> FileSystem:
+        """Reads the options of the local driver."""
+        kind, device, text = (options.get(name, "") for name in LOCAL_OPTIONS)
+        words = _OPTION.findall(text) if kind in ("cifs", "smb3") else filter(None, text.split(","))
+        return FileSystem(kind, posixpath.normpath(device) if kind in DISK_TYPES else device, tuple(words))
+
+    @property
+    def is_bind(self) -> bool:
+        """Whether the device is a directory of the node. The kernel ignores the type in that case."""
+        return "bind" in self.options or "rbind" in self.options
+
+
+def is_local_driver(name: str) -> bool:
+    """Whether a driver name means the built-in driver."""
+    return name in ("", "default", LOCAL)
+
+
+def missing_plugin(container: ContainerSpec) -> str:
+    """Returns the first volume driver of a container that would need a plugin, or an empty string."""
+    names = (mount.volume.driver.name for mount in container.mounts)
+    return next((name for name in names if not is_local_driver(name)), "")
+
+
+def file_system_of(mount: Mount) -> FileSystem | None:
+    """Returns the file system that the node mounts for a volume, or None if it mounts none."""
+    driver = mount.volume.driver
+    if mount.type == MOUNT_TYPE_VOLUME and driver.options and is_local_driver(driver.name):
+        return FileSystem.parse(driver.options)
+    return None
+
+
+def stores_data_on_node(mount: Mount) -> bool:
+    """Whether a mount is a named volume whose data persists on one node only."""
+    if mount.type != MOUNT_TYPE_VOLUME or not mount.source or not is_local_driver(mount.volume.driver.name):
+        return False
+    file_system = file_system_of(mount)
+    return file_system is None or file_system.type not in {*NETWORK_TYPES, "tmpfs"}
+
+
+def options_problem(options: Mapping[str, str]) -> str:
+    """Returns why the local driver cannot mount a file system with these options, or an empty string."""
+    for name in ("type", "device"):
+        if not options.get(name):
+            return f"the option {name} is missing"
+    if any("\0" in value for value in options.values()):
+        return "an option contains a NUL character"
+    if REDACTED in options.get("o", ""):
+        return f"the option o contains {REDACTED} instead of the password"
+    return "a directory of the node needs a bind mount" if FileSystem.parse(options).is_bind else ""
+
+
+def redact(options: MutableMapping[str, str]) -> None:
+    """Replaces the passwords in driver options, in place."""
+    for name, value in list(options.items()):
+        options[name] = REDACTED if _SECRET_NAME.search(name) else _OPTION.sub(_redact_option, value)
+
+
+def _redact_option(match: re.Match[str]) -> str:
+    name, equals, value = match[0].partition("=")
+    # mount.cifs(8) also takes "username=name%password". An empty option joins its neighbours: "rw,,password=x".
+    is_secret = _SECRET_NAME.search(match[0].rpartition("=")[0]) or (name.startswith("user") and "%" in value)
+    return f"{name}={REDACTED}" if equals and is_secret else match[0]

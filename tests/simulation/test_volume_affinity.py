@@ -1,0 +1,178 @@
+"""Tasks stay with the data of their named local volumes: a whole manager in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from orch_manager import tasks as states
+from orch_manager.control.volume_claims import drop_claims
+from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
+from orch_rpc.errors import FailedPrecondition
+from simulation.cluster import SimulatedCluster, service, stack
+from simulation.test_node_failure import DOWN_S, running_cluster
+from simulation.virtual_time import run
+
+
+def simulated(story: Callable[[SimulatedCluster], Awaitable[None]]) -> Callable[[], None]:
+    """Runs a test on three nodes. The data of shop_db is on node2, which is the scheduler's last choice."""
+
+    async def whole() -> None:
+        cluster = await running_cluster(1, stack(database(on="node2")), nodes=3)
+        await deploy(cluster, database())
+        await story(cluster)
+        await cluster.finish()
+
+    return lambda: run(whole())
+
+
+def database(name: str = "db", replicas: int = 1, *, volume: str = "data", on: str = "") -> ServiceSpec:
+    spec = service(name, replicas)
+    spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=volume, target="/data")
+    if on:
+        spec.task.placement.constraints.append(f"node.id=={on}")
+    return spec
+
+
+async def deploy(cluster: SimulatedCluster, *services: ServiceSpec) -> None:
+    await cluster.apply(stack(*services))
+    await asyncio.sleep(1)
+    await cluster.converge()
+
+
+def tasks(cluster: SimulatedCluster, name: str = "db") -> list[Task]:
+    found = [task for task in cluster.store.all(Task) if task.service_name == f"shop_{name}"]
+    return sorted(filter(states.is_wanted, found), key=lambda task: task.slot)
+
+
+def places(cluster: SimulatedCluster, name: str = "db") -> list[str]:
+    return [task.node_id for task in tasks(cluster, name)]
+
+
+async def set_node2(cluster: SimulatedCluster, availability: str, *, force: bool = False) -> list[str]:
+    spec = NodeSpec(availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{availability}"))
+    request = UpdateRequest(kind=OBJECT_KIND_NODE, id="node2", spec=Spec(node=spec), force=force)
+    _, warnings = await cluster.manager.control._objects.update(request)
+    await asyncio.sleep(5)
+    return warnings
+
+
+@simulated
+async def test_a_drain_needs_force(cluster: SimulatedCluster) -> None:
+    """A drain names the service. After a forced drain, the slot stays with its new data."""
+    with pytest.raises(FailedPrecondition, match=r"shop_db \(volume data\)"):
+        await set_node2(cluster, "DRAIN")
+    assert "leaves its data behind" in (await set_node2(cluster, "DRAIN", force=True))[0]
+    await set_node2(cluster, "ACTIVE")
+    assert places(cluster) == [node.id for node in cluster.store.all(Node) if node.volume_claims] == ["node0"]
+
+
+@simulated
+async def test_a_stopped_service_waits_for_its_drained_node(cluster: SimulatedCluster) -> None:
+    """A service that is scaled to 0 does not block a drain, and keeps its claim."""
+    await deploy(cluster, database(replicas=0))
+    await set_node2(cluster, "DRAIN")
+    await cluster.scale("shop_db", 1)
+    await asyncio.sleep(1)
+    assert "which is drained" in tasks(cluster)[0].status.message
+    await set_node2(cluster, "ACTIVE")
+    assert places(cluster) == ["node2"]
+
+
+@simulated
+async def test_a_task_waits_for_its_node(cluster: SimulatedCluster) -> None:
+    """The task says why it waits, and is not assigned while its predecessor still runs on the returning node."""
+    old = tasks(cluster)[0].id
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    assert "volume data on node2, which is down" in tasks(cluster)[0].status.message
+    cluster.agents[2].connected = True
+    async with asyncio.timeout(60):
+        while places(cluster) != ["node2"]:  # noqa: ASYNC110 - polls in virtual time
+            await asyncio.sleep(0.001)
+    assert old not in cluster.agents[2].running()
+    await cluster.converge()
+
+
+@simulated
+async def test_removing_the_node_frees_the_task(cluster: SimulatedCluster) -> None:
+    """A forced removal warns of the lost data, and the waiting task starts elsewhere."""
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    request = RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True)
+    assert "shop_db" in (await cluster.manager.control._objects.remove(request))[2][0]
+    await asyncio.sleep(5)
+    assert places(cluster) == ["node0"]
+
+
+@simulated
+async def test_slots_return_to_their_data(cluster: SimulatedCluster) -> None:
+    """Replicas spread, and keep their nodes through updates, scaling and the removal of the stack."""
+    specs = [database(replicas=3), database("shard", 4, volume="shard-{{.Task.Slot}}")]
+    await deploy(cluster, *specs)
+    before = places(cluster), places(cluster, "shard")
+    assert len(set(before[0])) == len(set(before[1])) == 3
+    for spec in specs:
+        spec.task.container.env.append("VERSION=2")
+    await deploy(cluster, *specs)
+    assert (places(cluster), places(cluster, "shard")) == before
+    await deploy(cluster, database())
+    assert places(cluster) == ["node2"]
+    await cluster.remove("shop")
+    await asyncio.sleep(20)
+    assert not cluster.store.all(Task)
+    await deploy(cluster, *specs)
+    assert (places(cluster), places(cluster, "shard")) == before
+
+
+@simulated
+async def test_services_that_share_a_volume_share_a_node(cluster: SimulatedCluster) -> None:
+    """That holds for old and new volumes, unless constraints keep the services apart."""
+    await deploy(cluster, database("renamed"), database("a", volume="new"), database("b", volume="new", on="node1"))
+    assert (places(cluster, "renamed"), places(cluster, "a")) == (["node2"], ["node1"])
+    await deploy(cluster, database("apart", on="node0"))
+    assert places(cluster, "apart") == ["node0"]
+
+
+@simulated
+async def test_a_new_constraint_does_not_abandon_data(cluster: SimulatedCluster) -> None:
+    """The plan and the task name the conflict, and `x-orch.volume: any` resolves it."""
+    spec = database(on="node1")
+    spec.task.container.env.append("VERSION=2")
+    plan = await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=stack(spec)))
+    assert "volume data on node2 (constraint" in plan.placements[0].explanation
+    await cluster.apply(stack(spec))
+    await asyncio.sleep(10)
+    assert tasks(cluster)[0].status.message == plan.placements[0].explanation
+    spec.task.placement.ignore_volume_location = True
+    await deploy(cluster, spec)
+    assert places(cluster) == ["node1"]
+
+
+@simulated
+async def test_what_is_not_pinned_does_not_block_a_drain(cluster: SimulatedCluster) -> None:
+    """Network volumes, per-task volumes, global services and `x-orch.volume: any` drain as in Swarm."""
+    anywhere, remote, everywhere = database(), database("nfs", 3, volume="nfs"), database("all", volume="all")
+    anywhere.task.placement.ignore_volume_location = True
+    remote.task.container.mounts[0].volume.driver.options.update(type="nfs", device=":/export")
+    getattr(everywhere.mode, "global").SetInParent()
+    await deploy(cluster, anywhere, remote, everywhere, database("scratch", 3, volume="v-{{.Task.ID}}"))
+    assert await set_node2(cluster, "DRAIN") == []
+    assert {*places(cluster), *places(cluster, "nfs"), *places(cluster, "scratch")} == {"node0", "node1"}
+
+
+@simulated
+async def test_running_tasks_get_claims_after_an_upgrade(cluster: SimulatedCluster) -> None:
+    """A manager that starts on a state without claims derives them from the running tasks."""
+    await cluster.store.update(lambda tx: drop_claims(tx, "data", ["node2"]), reason="an older version")
+    await cluster.stop()
+    await cluster.start()
+    await asyncio.sleep(5)
+    await deploy(cluster, database(replicas=0))
+    await deploy(cluster, database())
+    assert places(cluster) == ["node2"]
