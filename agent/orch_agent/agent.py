@@ -56,6 +56,7 @@ from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto.build_session import SOCKET_NAME
 from orch_proto.placeholders import NodeFacts, slot_name
+from orch_proto.types_pb2 import GenericResource
 from orch_proto.version import VERSION
 from orch_rpc import logs
 
@@ -76,6 +77,8 @@ class Places:
     slirp_socket: Path | None = None
     #: What the node allows containers beyond their walls: words of `orch_proto.privileges`.
     policies: tuple[str, ...] = ()
+    #: What the node offers besides CPU and memory.
+    generic_resources: tuple[GenericResource, ...] = ()
     #: When images that nothing wants are removed; None: when told alone.
     image_marks: WaterMarks | None = None
 
@@ -179,7 +182,9 @@ class Agent:
             node_id=membership.node_id,
             managers=self._managers,
             dial=dial,
-            describe=lambda: describe_node(hostname, data_path, places.policies, self._data_path.here.key),
+            describe=lambda: describe_node(
+                hostname, data_path, places.policies, self._data_path.here.key, places.generic_resources
+            ),
             reporter=self._reporter,
             handler=self,
             applied=self._network.applied,

@@ -54,7 +54,11 @@ def _features(data_path_address: str) -> list[str]:
 
 
 def describe_node(
-    hostname: str, data_path_address: str, policies: Iterable[str] = (), data_path_key: bytes = b""
+    hostname: str,
+    data_path_address: str,
+    policies: Iterable[str] = (),
+    data_path_key: bytes = b"",
+    generic_resources: Iterable[types.GenericResource] = (),
 ) -> objects.NodeDescription:
     """The node's description as it is now.
 
@@ -63,6 +67,7 @@ def describe_node(
         data_path_address: where it takes traffic between tasks; empty: nowhere.
         policies: what it allows (`orch_proto.privileges`).
         data_path_key: its public key for that traffic; empty when it cannot encrypt.
+        generic_resources: what it offers besides CPU and memory.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(
@@ -71,6 +76,7 @@ def describe_node(
         resources=types.Resources(
             nano_cpus=len(os.sched_getaffinity(0)) * 1_000_000_000,
             memory_bytes=memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii")),
+            generic=generic_resources,
         ),
         engine=objects.EngineDescription(
             version=VERSION,

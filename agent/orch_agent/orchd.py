@@ -38,6 +38,7 @@ from orch_agent.stepping_down import step_down
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults, privileges
 from orch_proto import specs_pb2 as specs
+from orch_proto.generic_resources import parse_offers
 from orch_rpc import logs, servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
@@ -52,6 +53,7 @@ TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
 LOCK_WAIT_S = 5.0
 LOCK_POLL_S = 0.02
 
+GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
 ALLOW_VARIABLE = "ORCHD_ALLOW"
 
 
@@ -89,6 +91,7 @@ class Orchd:
             manager_socket=options.run_dir / "manager.sock",
             slirp_socket=options.slirp_socket,
             policies=tuple(options.allow),
+            generic_resources=tuple(options.generic_resources),
             image_marks=options.image_gc,
         )
         self._bootstrap = options.state_dir / "bootstrap.pb"
@@ -418,6 +421,15 @@ def read_options(arguments: list[str]) -> Options:
         f"{ALLOW_VARIABLE} has, with spaces between",
     )
     parser.add_argument(
+        "--generic-resource",
+        dest="generic_resources",
+        action="append",
+        default=os.environ.get(GENERIC_RESOURCES_VARIABLE, "").split(),
+        metavar="KIND=VALUE",
+        help="offer a resource that tasks can reserve: a count (licence=4) or a named item (gpu=GPU-45cb); may be "
+        f"repeated; adds to the space-separated list in {GENERIC_RESOURCES_VARIABLE}",
+    )
+    parser.add_argument(
         "--image-gc",
         type=_water_marks,
         default=WaterMarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
@@ -429,6 +441,10 @@ def read_options(arguments: list[str]) -> Options:
     # How the half outside of the namespaces tells the one inside that it is there.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
     values = vars(parser.parse_args(arguments))
+    try:
+        values["generic_resources"] = parse_offers(values["generic_resources"])
+    except ValueError as error:
+        parser.error(str(error))
     as_root = os.geteuid() == 0
     values["state_dir"] = values["state_dir"] or (Path("/var/lib/orch") if as_root else places.state_dir(os.environ))
     values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else places.run_dir(os.environ))

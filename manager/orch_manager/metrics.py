@@ -21,7 +21,8 @@ from orch_manager.members.view import members_of
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
-from orch_proto.modes import wanted_tasks
+from orch_proto.job_runs import SlotState, count_slots
+from orch_proto.modes import is_job, wanted_tasks
 from orch_proto.objects_pb2 import Node, NodeState, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 from orch_raft.engine import Observer, Role, Suffrage
@@ -234,10 +235,19 @@ class StateCollector:
         desired = GaugeMetricFamily("orch_service_replicas_desired", "Replicas wanted.", labels=labels)
         running = GaugeMetricFamily("orch_service_replicas_running", "Tasks wanted and running.", labels=labels)
         updating = GaugeMetricFamily("orch_service_update_state", "1 for the state.", labels=[*labels, "state"])
+        required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
+        slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
         reader: Reader = self._store
         for service in reader.all(Service):
             stack = reader.get(Stack, service.stack_id)
             named = [stack.annotations.name if stack is not None else "", service.spec.annotations.name]
+            if is_job(service):
+                # A finished job has no running tasks; that must not look like missing replicas.
+                required.add_metric(named, wanted_tasks(service) or 0)
+                counts = count_slots(service, reader.find(Task, service_id=service.id))
+                for slot_state in SlotState:
+                    slots.add_metric([*named, slot_state.value], counts[slot_state])
+                continue
             desired.add_metric(named, wanted_tasks(service) or 0)
             alive = sum(
                 1
@@ -251,6 +261,8 @@ class StateCollector:
         yield desired
         yield running
         yield updating
+        yield required
+        yield slots
 
     def _raft(self) -> Iterator[Metric]:
         status = self._store.engine.status()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from orch_proto.modes import Slot
+from orch_proto.modes import Slot, is_job
 from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import TaskState
@@ -61,6 +61,11 @@ def is_stopped(task: Task) -> bool:
 def failed(task: Task) -> bool:
     """True when the task ended badly by itself."""
     return task.status.state in (FAILED, REJECTED)
+
+
+def completed_job(task: Task) -> bool:
+    """Returns whether the task belongs to a job and has completed."""
+    return task.status.state == COMPLETE and task.HasField("job_iteration")
 
 
 def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int, term: int, error: str = "") -> None:
@@ -156,6 +161,7 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: i
         service_labels=service.spec.annotations.labels,
         desired_state=RUNNING,
         stack_id=service.stack_id,
+        job_iteration=service.spec_version if is_job(service) else None,
     )
     set_status(task, NEW, "created", now_ms=now_ms, term=term)
     return task

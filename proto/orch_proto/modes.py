@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
 
 Slot = int | str
 """Which place of its service a task has: a number from 1, or of a global service the id of the node that it is for."""
@@ -15,11 +16,26 @@ def slot_of(task: Task) -> Slot:
 
 def is_global(service: Service) -> bool:
     """True when the service is to run on every node that takes tasks and meets its constraints."""
-    return service.spec.mode.WhichOneof("mode") == "global"
+    return service.spec.mode.WhichOneof("mode") in ("global", "global_job")
 
 
 def wanted_tasks(service: Service) -> int | None:
-    """How many tasks a service is to have; None while nobody has counted the nodes of a global one."""
+    """How many tasks a service is to have, or a job to complete; None until a global one's nodes are counted."""
+    if service.spec.mode.HasField("replicated_job"):
+        return service.spec.mode.replicated_job.total_completions
     if not is_global(service):
         return service.spec.mode.replicated.replicas
     return service.global_nodes if service.HasField("global_nodes") else None
+
+
+def is_job(service: Service) -> bool:
+    """Returns whether the service's tasks run to completion instead of being kept running."""
+    return service.spec.mode.WhichOneof("mode") in ("replicated_job", "global_job")
+
+
+def concurrent_tasks(spec: ServiceSpec) -> int:
+    """Returns how many tasks of a replicated service or replicated job run at the same time."""
+    if not spec.mode.HasField("replicated_job"):
+        return spec.mode.replicated.replicas
+    job = spec.mode.replicated_job
+    return min(job.max_concurrent or job.total_completions, job.total_completions)

@@ -80,6 +80,8 @@ def judge(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: in
     if condition == RestartCondition.RESTART_CONDITION_NONE:
         return Verdict(restart=False, delay_ms=0, count=0, reason="its restart policy is none")
     completed = task.status.state == TaskState.TASK_STATE_COMPLETE
+    if completed and task.HasField("job_iteration"):
+        return Verdict(restart=False, delay_ms=0, count=0, reason="it completed, and it belongs to a job")
     if condition == RestartCondition.RESTART_CONDITION_ON_FAILURE and completed:
         return Verdict(restart=False, delay_ms=0, count=0, reason="it completed, and its restart policy is on-failure")
     if policy.max_attempts:

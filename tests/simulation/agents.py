@@ -80,6 +80,14 @@ class SimulatedAgent:
         """Ids of the tasks whose program runs now."""
         return [task_id for task_id, local in self._local.items() if local.state == states.RUNNING]
 
+    def end_programs(self, state: TaskState.ValueType) -> None:
+        """Makes every running program end in the given state."""
+        for task_id in self.running():
+            local = self._local[task_id]
+            if local.work is not None:
+                local.work.cancel()
+            self._say(local, state)
+
     # ---- the session ---------------------------------------------------------------------------------
 
     async def stand_in(self) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from orch_agent.images.model import ImageConfig
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
+from orch_proto.generic_resources import values_by_kind
 from orch_proto.placeholders import NodeFacts, expand
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -44,4 +45,6 @@ def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list
             variables[name] = value
         else:
             variables.pop(name, None)  # a bare name unsets, as in Docker
+    for kind, value in values_by_kind(task.assigned_resources).items():
+        variables[f"DOCKER_RESOURCE_{kind.upper()}"] = value
     return [f"{name}={value}" for name, value in variables.items()]

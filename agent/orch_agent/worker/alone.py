@@ -53,8 +53,8 @@ def successors(
             continue
         if last.status.state not in _ENDED_BY_ITSELF:
             continue
-        if last.HasField("job_iteration"):
-            continue  # how often a job is to run, only the leader knows
+        if last.HasField("job_iteration") and last.slot:
+            continue  # a leader may be running this slot of a replicated job on another node
         verdict = restart.judge(last, present, last.spec.restart, now_ms)
         if verdict.restart:
             made.append(_successor(last, verdict, now_ms, new_id()))

@@ -32,6 +32,7 @@ NODES: Final = Listing(
         ("Address", "ADDRESS"),
         ("CPUs", "CPUS"),
         ("Memory", "MEMORY"),
+        ("GenericResources", "GENERIC RESOURCES"),
     ),
 )
 NODE_FILTERS: Final = ("id", "name", "label", "membership", "role")
@@ -61,6 +62,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 def node_row(node: Node, own_id: str) -> dict[str, str]:
     """One row; the node that was asked has a star behind its id."""
     from orch_cli.output.units import format_memory
+    from orch_proto.generic_resources import values_by_kind
     from orch_proto.objects_pb2 import NodeState, Reachability
     from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 
@@ -82,6 +84,9 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
         "Address": node.status.address,
         "CPUs": f"{node.description.resources.nano_cpus / 1e9:g}",
         "Memory": format_memory(node.description.resources.memory_bytes),
+        "GenericResources": " ".join(
+            f"{kind}={value}" for kind, value in values_by_kind(node.description.resources.generic).items()
+        ),
     }
 
 

@@ -108,6 +108,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.deploy import parse_timeout_s
     from orch_cli.connection import calling, control
     from orch_proto.control_pb2 import ScaleServicesRequest, ServiceScale
+    from orch_proto.modes import wanted_tasks
 
     scales = parse_scales(arguments.scales)
     timeout_s = parse_timeout_s(arguments.timeout)
@@ -119,7 +120,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
         with calling(f"scale {', '.join(scales)}"):
             answer = await stub.ScaleServices(request, timeout=CALL_TIMEOUT_S)
         for service in answer.services:
-            print(f"{service.spec.annotations.name} scaled to {service.spec.mode.replicated.replicas}")
+            print(f"{service.spec.annotations.name} scaled to {wanted_tasks(service)}")
         sys.stdout.flush()
         return EXIT_OK if arguments.detach else await _wait(stub, list(answer.services), timeout_s, started)
 

@@ -231,12 +231,16 @@ LIMITS: Final[Table] = {
 RESERVATIONS: Final[Table] = {
     "cpus": yes(),
     "memory": yes(),
-    "generic_resources": later("nodes offer CPU and memory only"),
-    "devices": later("nodes offer CPU and memory only"),
+    "generic_resources": yes(
+        Shape.ENTRIES,
+        "nodes offer them with `orchd --generic-resource`",
+        {"discrete_resource_spec": yes(Shape.TABLE, children={"kind": yes(), "value": yes()})},
+    ),
+    "devices": later("Swarm refuses it, too; use generic_resources"),
 }
 
 DEPLOY: Final[Table] = {
-    "mode": yes(note="replicated or global; the job modes are not supported yet"),
+    "mode": yes(note="replicated, global, replicated-job, global-job"),
     "replicas": yes(),
     "endpoint_mode": yes(note="vip, dnsrr"),
     "labels": yes(LABELS, "labels of the service"),
@@ -276,6 +280,7 @@ DEPLOY: Final[Table] = {
 
 X_ORCH: Final[Table] = {
     "volume": yes(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
+    "max_concurrent": yes(note="how many tasks of a replicated job run at a time; default: all"),
     "stop_delay": yes(note="time between leaving the load balancer and the stop signal"),
     "proxy_protocol": yes(note="v1, v2: how tasks are told who calls a published TCP port"),
     "disconnect_grace": yes(note="how long a node may be away before its tasks are replaced"),

@@ -109,7 +109,7 @@ def _fixed_address(view: View, key: str, service: View, project: Project, networ
         view.error(key, f"{text!r} is no {name} address", str(error))
         return ""
     deploy = service.view("deploy")
-    replicas = "one on every node" if deploy.text("mode") == "global" else deploy.integer("replicas")
+    replicas = "one on every node" if deploy.text("mode") in ("global", "global-job") else deploy.integer("replicas")
     if replicas not in (None, 1):
         view.error(
             key,

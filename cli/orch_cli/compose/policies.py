@@ -6,11 +6,12 @@ import re
 from typing import Final
 
 from orch_cli.compose.block_io import read_block_io
+from orch_cli.compose.generic_resources import read_generic_resources
 from orch_cli.compose.nodes import ScalarNode
 from orch_cli.compose.report import nearest
 from orch_cli.compose.view import View
 from orch_proto import defaults
-from orch_proto.specs_pb2 import ReplicatedMode, ServiceMode
+from orch_proto.specs_pb2 import ReplicatedJobMode, ReplicatedMode, ServiceMode
 from orch_proto.types_pb2 import (
     FAILURE_ACTION_CONTINUE,
     FAILURE_ACTION_PAUSE,
@@ -60,19 +61,33 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "x86-64": "amd64
 
 def read_mode(service: View, deploy: View) -> ServiceMode:
     """``deploy.mode``: so many tasks as are wanted, or one on every node that suits."""
-    mode = deploy.text("mode")
-    if mode in ("replicated-job", "global-job"):
-        deploy.error("mode", f"{mode} is not supported yet", "services run for ever in this version", "remove it")
-    elif mode not in (None, "replicated", "global"):
-        deploy.choice("mode", ("replicated", "global", "replicated-job", "global-job"))
-    if mode != "global":
+    mode = deploy.choice("mode", ("replicated", "global", "replicated-job", "global-job")) or "replicated"
+    _check_job_attributes(mode, service, deploy)
+    if mode == "replicated-job":
+        limit = service.view("x-orch").integer("max_concurrent", 1, defaults.MAX_REPLICAS) or 0
+        job = ReplicatedJobMode(total_completions=_replicas(service, deploy), max_concurrent=limit)
+        return ServiceMode(replicated_job=job)
+    if mode == "replicated":
         return ServiceMode(replicated=ReplicatedMode(replicas=_replicas(service, deploy)))
     for view, key in ((deploy, "replicas"), (service, "scale"), (deploy.view("placement"), "max_replicas_per_node")):
         if view.has(key):
             view.error(key, f"{key} is for replicated services", "a global one has one task on every node", "remove it")
     result = ServiceMode()
-    getattr(result, "global").SetInParent()  # a word of Python's
+    getattr(result, mode.replace("-", "_")).SetInParent()
     return result
+
+
+def _check_job_attributes(mode: str, service: View, deploy: View) -> None:
+    extension = service.view("x-orch")
+    if mode != "replicated-job" and extension.has("max_concurrent"):
+        extension.error("max_concurrent", "it applies to replicated jobs only", f"the mode is {mode}", "remove it")
+    if not mode.endswith("-job"):
+        return
+    why = "every update of a job starts a new run, as in Swarm"
+    if deploy.has("update_config"):
+        deploy.error("update_config", "a job cannot have an update_config", why, "remove it")
+    if deploy.has("rollback_config"):
+        deploy.warn("rollback_config", "it has no effect on a job", why, "remove it")
 
 
 def _replicas(service: View, deploy: View) -> int:
@@ -103,6 +118,7 @@ def read_resources(service: View, deploy: View) -> ResourceRequirements | None:
         ),
         reservations=Resources(
             nano_cpus=reserved.nano_cpus("cpus") or 0,
+            generic=read_generic_resources(reserved),
             memory_bytes=_same(
                 service, "mem_reservation", service.size_bytes("mem_reservation"), reserved.size_bytes("memory")
             ),

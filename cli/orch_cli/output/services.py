@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
-from orch_proto.modes import wanted_tasks
+from orch_proto.job_runs import SlotState, count_slots
+from orch_proto.modes import is_job, wanted_tasks
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -30,8 +31,8 @@ def mode_word(service: Service) -> str:
     return (service.spec.mode.WhichOneof("mode") or "replicated").replace("_", " ")
 
 
-def replicas_text(service: Service, tasks: Iterable[Task]) -> str:
-    """``2/3``, with ``(max 1 per node)`` where there is such a limit."""
+def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
+    """``2/3``, with ``(max 1 per node)`` where there is such a limit; for a job ``1/1 (3/5 completed)``."""
     running = sum(
         task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_RUNNING
         for task in tasks
@@ -39,6 +40,11 @@ def replicas_text(service: Service, tasks: Iterable[Task]) -> str:
     limit = service.spec.task.placement.max_replicas_per_node
     suffix = f" (max {limit} per node)" if limit else ""
     suffix += f" ({service.waits_for})" if service.waits_for else ""
+    if is_job(service):
+        counts = count_slots(service, tasks)
+        failed = f", {counts[SlotState.FAILED]} failed" if counts[SlotState.FAILED] else ""
+        completed = f"{counts[SlotState.COMPLETED]}/{wanted_tasks(service) or 0} completed"
+        return f"{running}/{counts[SlotState.ACTIVE]} ({completed}{failed}){suffix}"
     return f"{running}/{wanted_tasks(service) or 0}{suffix}"
 
 

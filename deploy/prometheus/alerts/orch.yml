@@ -39,6 +39,13 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }} misses {{ $value }} replicas"
           action: "Why: orch service ps {{ $labels.service }}"
+      - alert: OrchJobFailed
+        expr: max by (stack, service) (orch_job_slots{state="failed"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Job {{ $labels.service }} has failed permanently"
+          action: "Read orch logs {{ $labels.service }}, then run it again: orch service restart {{ $labels.service }}"
       - alert: OrchServiceCrashLoop
         expr: orch:service_task_failures:rate10m > 5
         labels: {severity: page}

@@ -23,6 +23,23 @@ tests:
             exp_annotations:
               summary: "Service shop_web misses 1 replicas"
               action: "Why: orch service ps shop_web"
+  - name: a permanently failed job alerts, a completed one does not
+    interval: 30s
+    input_series:
+      - series: 'orch_job_slots{stack="s", service="s_a", state="failed", instance="m1"}'
+        values: "1x10"
+      - series: 'orch_job_slots{stack="s", service="s_b", state="failed", instance="m1"}'
+        values: "0x10"
+      - series: 'orch_job_slots{stack="s", service="s_b", state="completed", instance="m1"}'
+        values: "1x10"
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: OrchJobFailed
+        exp_alerts:
+          - exp_labels: {severity: page, stack: s, service: s_a}
+            exp_annotations:
+              summary: "Job s_a has failed permanently"
+              action: "Read orch logs s_a, then run it again: orch service restart s_a"
   - name: the same cluster seen by three managers is one alert
     interval: 30s
     input_series:

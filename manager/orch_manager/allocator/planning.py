@@ -14,6 +14,7 @@ from typing import Final
 from orch_manager.allocator.addresses import Address, NoAddress, Subnet, check_subnet, choose_subnet
 from orch_manager.store.tables import Reader
 from orch_proto import defaults, network_needs
+from orch_proto.modes import concurrent_tasks
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
 from orch_proto.published_ports import names_interface
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -176,12 +177,10 @@ def check_fixed_addresses(
             _check_in_network(address, network)
             if network.driver in network_needs.DIRECT_DRIVERS and text in host_addresses(reader):
                 raise NoAddress(f"address {address} is a node's own on network {network.annotations.name}")
-            if spec.mode.WhichOneof("mode") == "global":
+            if spec.mode.WhichOneof("mode") in ("global", "global_job"):
                 raise NoAddress(f"address {address} is for one task, and a global service has one on every node")
-            if spec.mode.replicated.replicas > 1:
-                raise NoAddress(
-                    f"address {address} is for one task, and {spec.mode.replicated.replicas} replicas are wanted"
-                )
+            if concurrent_tasks(spec) > 1:
+                raise NoAddress(f"address {address} is for one task, and {concurrent_tasks(spec)} replicas are wanted")
             _check_free(reader, text, attachment.target, service_id)
 
 

@@ -30,6 +30,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
+from orch_proto.modes import is_global, is_job
 from orch_proto.objects_pb2 import (
     Cluster,
     Config,
@@ -267,7 +268,7 @@ class Objects:
             check_policies(transaction, spec, what)
         _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}, service.id))
         edited, replaces = with_new_spec(service, spec, self._clock.unix_ms())
-        if rollback and replaces:
+        if rollback and replaces and not is_job(service):
             edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
             edited.update_status.message = "rollback asked for"
             edited.waits_for = ""
@@ -292,16 +293,20 @@ class Objects:
                 found: Service = resolve(transaction, Service, wish.service)
                 if found.pending_delete:
                     raise FailedPrecondition(what, f"service {wish.service} is being removed")
-                if found.spec.mode.WhichOneof("mode") not in (None, "replicated"):
+                if is_global(found):
                     raise InvalidArgument(
                         what,
                         f"service {wish.service} is global: it has a task on every node that suits it",
                         "constraints decide which nodes do",
                     )
                 edited = transaction.edit(Service, found.id)
-                edited.spec.mode.replicated.replicas = wish.replicas
+                if is_job(found):
+                    edited.spec.mode.replicated_job.total_completions = wish.replicas
+                    edited, _ = with_new_spec(found, edited.spec, self._clock.unix_ms())
+                else:
+                    edited.spec.mode.replicated.replicas = wish.replicas
                 _check("service", edited.spec, what)
-                if edited.spec != found.spec:
+                if edited != found:
                     transaction.update(edited)
                 scaled.append(found.id)
             return scaled

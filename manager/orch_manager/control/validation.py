@@ -20,6 +20,7 @@ from orch_manager.scheduler.constraints import ConstraintSyntaxError, check_pref
 from orch_proto import defaults
 from orch_proto.data_path import port_problem
 from orch_proto.file_templates import problem_of
+from orch_proto.generic_resources import reservation_problems
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.published_ports import exclude, names_interface, place_of, ports_clash
 from orch_proto.registries import login_name, stack_of
@@ -95,14 +96,15 @@ def service(spec: ServiceSpec) -> Problems:
             f"at most {defaults.SERVICE_NAME_LENGTH} characters"
         )
     mode = spec.mode.WhichOneof("mode") or "replicated"
-    if mode not in ("replicated", "global"):
-        yield f"mode {mode.replace('_', '-')} is not supported yet: use replicated or global"
-    elif mode == "global" and spec.task.placement.max_replicas_per_node:
+    replicas = spec.mode.replicated.replicas or spec.mode.replicated_job.total_completions
+    if mode in ("replicated_job", "global_job") and spec.HasField("update"):
+        yield "a job cannot have an update_config, because every update starts a new run: remove it"
+    elif mode in ("global", "global_job") and spec.task.placement.max_replicas_per_node:
         yield "max_replicas_per_node is for replicated services: a global one has one task per node"
     elif mode == "global" and _would_block_itself(spec):
         yield "order start-first of a global service with ports in mode host: the old task has them, use stop-first"
-    elif spec.mode.replicated.replicas > defaults.MAX_REPLICAS:
-        yield f"{spec.mode.replicated.replicas} replicas: at most {defaults.MAX_REPLICAS} are possible"
+    elif replicas > defaults.MAX_REPLICAS:
+        yield f"{replicas} replicas: at most {defaults.MAX_REPLICAS} are possible"
     for label, update in (("update_config", spec.update), ("rollback_config", spec.rollback)):
         yield from (f"{label}.{problem}" for problem in _update_config(update))
     yield from _endpoint(spec.endpoint)
@@ -182,8 +184,7 @@ def _task(task: TaskSpec) -> Problems:
     for preference in task.placement.preferences:
         if why := check_preference(preference.spread_descriptor):
             yield f"placement preference {why}"
-    if task.resources.reservations.generic:
-        yield "generic resources are not supported yet"
+    yield from reservation_problems(task.resources.reservations.generic)
     yield from (f"network {name} is attached twice" for name in _twice(each.target for each in task.networks))
     for attachment in task.networks:
         for text, version in ((attachment.ipv4_address, 4), (attachment.ipv6_address, 6)):

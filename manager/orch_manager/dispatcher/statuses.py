@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from orch_manager import tasks as states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.store.transaction import Transaction
+from orch_proto import generic_resources
 from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 
 
 def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
@@ -70,7 +71,23 @@ def adoption_refusal(transaction: Transaction, node_id: str, replacement: Replac
         return "its service is gone"
     if not states.has_ended(old):
         return "what it replaces is not known to have ended"
-    return "" if states.is_wanted(old) else _slot_refusal(transaction, old)
+    return ("" if states.is_wanted(old) else _slot_refusal(transaction, old)) or _resource_refusal(transaction, old)
+
+
+def _resource_refusal(transaction: Transaction, old: Task) -> str:
+    """Returns why a replacement cannot inherit the generic resources of an ended task; empty if it can."""
+    node = transaction.get(Node, old.node_id)
+    if node is None or not old.assigned_resources:
+        return ""
+    withdrawn = set() if states.is_wanted(old) else {rival.id for rival in _rivals(transaction, old)}
+    taken = [
+        each
+        for task in transaction.find(Task, node_id=node.id)
+        if states.holds_resources(task) and task.id not in withdrawn
+        for each in task.assigned_resources
+    ]
+    is_free = generic_resources.are_free(old.assigned_resources, node.description.resources.generic, taken)
+    return "" if is_free else "its generic resources were given to another task"
 
 
 def _slot_refusal(transaction: Transaction, old: Task) -> str:

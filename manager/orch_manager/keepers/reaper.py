@@ -106,8 +106,10 @@ def _trim(workspace: Workspace, slot: tuple[str, int]) -> None:
             by_slot.setdefault(slot_of(task), []).append(task)
     for place, ended in by_slot.items():
         ended.sort(key=lambda task: (task.meta.created_at_unix_ms or workspace.now_ms, task.id))
+        # A job's completion may be reported after the task was replaced. It must outlive the replacement.
+        ended.sort(key=lambda task: (task.job_iteration, states.completed_job(task)))
         # The last one says that the slot's work is done: without it the program would be run again.
-        kept = limit if place in live else max(limit, 1)
+        kept = limit if place in live and not states.completed_job(ended[-1]) else max(limit, 1)
         for task in ended[: max(0, len(ended) - kept)]:
             if workspace.may_touch(Task, task.id):
                 workspace.delete(Task, task.id)

@@ -79,6 +79,8 @@ def _is_of(task: Task, service: Service) -> bool:
 
 def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
     """Whether the task has met the condition once: a replica that fails later, again and again, holds up nobody."""
+    if states.completed_job(task):
+        return True
     if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
         return task.status.state == states.COMPLETE
     # A task with a health check is RUNNING when it is healthy, and STARTING before that.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from orch_manager import tasks as states
-from orch_manager.orchestrator import dependencies, slots, updating
+from orch_manager.orchestrator import dependencies, jobs, slots, updating
 from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, Situation
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
-from orch_proto.modes import is_global, slot_of
+from orch_proto.modes import is_global, is_job, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import UpdateState
 
@@ -119,7 +119,11 @@ class Orchestrator:
         assert situation is not None
         service = situation.service  # it may wait no more
         if is_global(service):
-            _note_nodes(workspace, service, len(slots.meant_nodes(situation)))
+            _note_nodes(workspace, service, len(_global_nodes(situation)))
+        if is_job(service):
+            _note_run(workspace, service.id)
+            self._carry_out(workspace, service, jobs.decide(situation))
+            return
         decisions = slots.decide(situation)
         if not self._carry_out(workspace, service, decisions):
             return
@@ -190,7 +194,7 @@ def _ask_others(workspace: Workspace, service: Service) -> None:
             return None
         tasks = workspace.find(Task, service_id=other.id)
         if is_global(other):
-            meant = slots.meant_nodes(Situation(other, tasks, _Nodes(workspace), workspace.now_ms))
+            meant = _global_nodes(Situation(other, tasks, _Nodes(workspace), workspace.now_ms))
             tasks = [task for task in tasks if task.node_id in meant]
         return other, tasks
 
@@ -202,6 +206,21 @@ def _ask_others(workspace: Workspace, service: Service) -> None:
     if not why and edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
         # The time that it waited is not the update's.
         edited.update_status.started_at_unix_ms = workspace.now_ms
+    workspace.put(edited)
+
+
+def _global_nodes(situation: Situation) -> set[str]:
+    return jobs.counted_nodes(situation) if is_job(situation.service) else slots.meant_nodes(situation)
+
+
+def _note_run(workspace: Workspace, service_id: str) -> None:
+    """Records the number and start time of a job's run, once its dependencies let it start."""
+    service = workspace.get(Service, service_id)
+    if service is None or service.waits_for or service.job_status.iteration == service.spec_version:
+        return
+    edited = workspace.edit(service)
+    edited.job_status.iteration = service.spec_version
+    edited.job_status.last_execution_unix_ms = workspace.now_ms
     workspace.put(edited)
 
 

@@ -21,7 +21,7 @@ from orch_manager import tasks as states
 from orch_manager.scheduler.constraints import first_broken
 from orch_manager.scheduler.volumes import stays_with_volumes
 from orch_proto import defaults, restart
-from orch_proto.modes import Slot, is_global, slot_of
+from orch_proto.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec
 from orch_proto.types_pb2 import TaskState
@@ -147,7 +147,7 @@ def wanted_replicas(service: Service) -> int:
     """How many tasks a replicated service is to have."""
     if service.pending_delete:
         return 0
-    return int(service.spec.mode.replicated.replicas)
+    return concurrent_tasks(service.spec)
 
 
 def nodes_for(service: Service, nodes: Mapping[str, Node]) -> list[str]:
@@ -203,7 +203,7 @@ def decide(situation: Situation) -> Decisions:
     decisions = Decisions()
     replaced = _replace_ended(slots, decisions)
     _settle_doubles(slots, decisions, replaced)
-    _raise_ready(slots, decisions, replaced)
+    raise_ready(slots, decisions, replaced)
     if slots.nodes is None:
         _match_count(slots, decisions)
     else:
@@ -296,7 +296,7 @@ def _settle_doubles(slots: Slots, decisions: Decisions, given_up: set[str]) -> N
 # ---- tasks that wait in READY ------------------------------------------------------------------------
 
 
-def _raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
+def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
     """Lets waiting tasks run once their delay has passed and the slot's old task has stopped."""
     situation = slots.situation
     for slot, live in slots.live.items():

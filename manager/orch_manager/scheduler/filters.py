@@ -29,6 +29,8 @@ class Demand:
     ports: tuple[HostPort, ...]
     max_replicas_per_node: int
     image_architecture: str = ""
+    #: Kind and count of each generic resource.
+    generic: tuple[tuple[str, int], ...] = ()
     privileges: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
 
@@ -41,6 +43,7 @@ class Demand:
             spec_version=task.spec_version,
             nano_cpus=reserved.nano_cpus,
             memory_bytes=reserved.memory_bytes,
+            generic=tuple((each.kind, each.discrete) for each in reserved.generic),
             constraints=tuple(placement.constraints),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
             platforms=tuple(
@@ -63,6 +66,11 @@ def _resources(demand: Demand, info: NodeInfo) -> str:
         return "insufficient memory"
     if demand.nano_cpus > info.cpu_free:
         return "insufficient CPU"
+    for kind, count in demand.generic:
+        if all(each.kind != kind for each in info.node.description.resources.generic):
+            return f"{kind} not offered with `orchd --generic-resource`"
+        if info.free_generic(kind, count) is None:
+            return f"insufficient {kind}"
     return ""
 
 

@@ -102,6 +102,7 @@ class Scheduler:
             if placement.node_id:
                 edited = workspace.edit(placement.task)
                 edited.node_id = placement.node_id
+                edited.assigned_resources.extend(placement.resources)
                 states.set_status(
                     edited, states.ASSIGNED, placement.reason, now_ms=workspace.now_ms, term=workspace.term
                 )

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 from orch_manager import tasks as states
 from orch_manager.scheduler.volumes import VolumeIndex
-from orch_proto import defaults
+from orch_proto import defaults, generic_resources
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.published_ports import HostPort, place_of
-from orch_proto.types_pb2 import PortConfig, PublishMode
+from orch_proto.types_pb2 import GenericResource, PortConfig, PublishMode
 
 
 def host_ports(ports: Iterable[PortConfig]) -> list[HostPort]:
@@ -76,6 +76,11 @@ class NodeInfo:
             self.ports[port] -= 1
             if not self.ports[port]:
                 del self.ports[port]
+
+    def free_generic(self, kind: str, count: int) -> list[GenericResource] | None:
+        """Returns `count` generic resources of a kind that no task holds, or None if too few are free."""
+        taken = (each for task, _ in self._held.values() for each in task.assigned_resources)
+        return generic_resources.claim(kind, count, self.node.description.resources.generic, taken)
 
     def note_failure(self, service_id: str, spec_version: int, at_ms: int) -> None:
         """Remembers that a task of this service version failed here."""

@@ -18,7 +18,7 @@ from orch_manager.scheduler.filters import Demand, explain, refusal, refusal_aft
 from orch_manager.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.scheduler.volumes import local_volumes, stays_with_volumes
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import TaskState
+from orch_proto.types_pb2 import GenericResource, TaskState
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +28,8 @@ class Placement:
     task: Task
     node_id: str
     reason: str
+    #: The generic resources that the task gets on that node.
+    resources: Sequence[GenericResource] = ()
 
 
 @dataclass(slots=True)
@@ -123,6 +125,8 @@ def _place_group(
         info = nodes.infos[rank[3]]
         placed = Task(id=task.id, service_id=task.service_id, spec_version=task.spec_version, node_id=rank[3])
         placed.spec.resources.CopyFrom(task.spec.resources)
+        for kind, count in demand.generic:
+            placed.assigned_resources.extend(info.free_generic(kind, count) or ())
         placed.endpoint.CopyFrom(task.endpoint)
         if task.spec.container.mounts:
             placed.spec.container.mounts.extend(task.spec.container.mounts)
@@ -138,7 +142,8 @@ def _place_group(
             reasons[again] += 1
         else:
             heapq.heappush(path[-1].heap, _rank(demand, info, now_ms))
-        outcome.placements.append(Placement(task, rank[3], f"assigned to {info.node.description.hostname or rank[3]}"))
+        reason = f"assigned to {info.node.description.hostname or rank[3]}"
+        outcome.placements.append(Placement(task, rank[3], reason, placed.assigned_resources))
 
 
 def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> None:

@@ -125,7 +125,6 @@ def test_every_problem_is_told_at_once() -> None:
     "text",
     [
         "network_mode: container:x",
-        "deploy: {mode: replicated-job}",
         "pre_start: [{command: x}]",
         "gpus: all",
         "volumes_from: [x]",

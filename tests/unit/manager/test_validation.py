@@ -39,7 +39,7 @@ def _global_start_first(web: Any) -> None:
         (lambda web: web.task.container.ClearField("image"), "an image is missing"),
         (lambda web: setattr(web.annotations, "name", "-x"), "is no name for a service"),
         (lambda web: setattr(web.mode.replicated, "replicas", 10_001), "at most 10000"),
-        (lambda web: web.mode.global_job.SetInParent(), "mode global-job is not supported yet"),
+        (lambda web: setattr(web.mode.replicated_job, "total_completions", 10**9), "replicas: at most"),
         (lambda web: web.task.placement.constraints.append("zone == a"), "there is no key 'zone'"),
         (lambda web: web.task.placement.preferences.add(spread_descriptor="zone"), "is no preference"),
         (lambda web: setattr(web.update, "max_failure_ratio", 1.5), "0 to 1 are possible"),

@@ -19,13 +19,15 @@ from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.images import Pin
 from orch_manager.control.stacks.ports import check_ports
 from orch_manager.labels import SUPERSEDED_LABEL
+from orch_manager.orchestrator import jobs
 from orch_manager.orchestrator.dependencies import begin_waiting, restarts_with
 from orch_manager.registry_logins import refuse_login
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Volume
+from orch_proto.modes import is_job
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import UpdateState, UpdateStatus
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
@@ -291,6 +293,13 @@ class Deployer:
             begin_waiting(fresh, self._now_ms)
             self._result.creates.append(fresh)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, fresh)
+        elif present.spec == spec and self._is_idle_job(present):
+            edited = jobs.with_new_run(present, spec, self._now_ms)
+            self._resumed.append(edited)
+            change = FieldChange(
+                path="job run", old_value=str(present.spec_version), new_value=str(edited.spec_version)
+            )
+            self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
         elif present.spec == spec and present.update_status.state in _PAUSED:
             edited, change = _with_update_resumed(present, self._now_ms)
             self._resumed.append(edited)
@@ -305,11 +314,14 @@ class Deployer:
         else:
             edited, replaces = with_new_spec(present, spec, self._now_ms)
             self._result.updates.append(edited)
-            replaces = replaces and not states.only_limits_differ(present.spec, spec)
+            replaces = is_job(present) or (replaces and not states.only_limits_differ(present.spec, spec))
             if replaces:
                 self._replaced.add(name)
             kind = ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE
             self._result.note(kind, edited, field_changes(present.spec, spec))
+
+    def _is_idle_job(self, service: Service) -> bool:
+        return is_job(service) and not jobs.is_under_way(service, self._reader.find(Task, service_id=service.id))
 
     def _check_addresses(self, spec: ServiceSpec) -> None:
         """Refuses fixed addresses that cannot be had, also since two services of the stack name one."""
@@ -442,6 +454,8 @@ def refuse_other_mode(service: Service, spec: ServiceSpec, what: str) -> None:
 
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Service, bool]:
     """A copy of a service with another specification, and whether its tasks are replaced: then an update begins."""
+    if is_job(service):
+        return jobs.with_new_run(service, spec, now_ms), True
     edited = copy_of(service)
     replaces = states.needs_new_tasks(service.spec, spec)
     going_back = False

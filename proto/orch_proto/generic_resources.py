@@ -1,0 +1,103 @@
+"""Generic resources: things such as GPUs or licences that nodes offer and tasks reserve. Pure.
+
+A node offers a kind either as a count (``licence=4``) or as named items (``gpu=a``, ``gpu=b``). A task always reserves
+a count. The rules are Swarm's (SwarmKit: api/genericresource).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from orch_proto.types_pb2 import GenericResource
+
+_WORD: Final = re.compile(r"[^=,\s\0]+")
+_NUMBER: Final = re.compile(r"[-+]?[0-9]+")
+
+
+def parse_offers(texts: Iterable[str]) -> list[GenericResource]:
+    """Parses what a node offers; each text is ``KIND=COUNT`` or ``KIND=NAME``.
+
+    Raises:
+        ValueError: a text has another form, an item is repeated, or a kind has a count and further values.
+    """
+    by_kind: dict[str, list[str]] = {}
+    for text in texts:
+        kind, _, value = text.partition("=")
+        if not _WORD.fullmatch(kind) or not _WORD.fullmatch(value):
+            raise ValueError(f"{text!r} is not a valid generic resource: write KIND=COUNT or KIND=NAME, such as gpu=2")
+        if value in by_kind.setdefault(kind, []):
+            raise ValueError(f"generic resource {text} is given twice: remove one")
+        by_kind[kind].append(value)
+    offers = []
+    for kind, values in by_kind.items():
+        if not any(_NUMBER.fullmatch(value) for value in values):
+            offers += [GenericResource(kind=kind, named=value) for value in values]
+        elif len(values) > 1:
+            raise ValueError(f"generic resource {kind} is ambiguous: give one count, or names that are not numbers")
+        elif not 0 <= int(values[0]) < 1 << 63:
+            raise ValueError(f"generic resource {kind}: {values[0]} is not a valid count")
+        else:
+            offers.append(GenericResource(kind=kind, discrete=int(values[0])))
+    return offers
+
+
+def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
+    """Yields what is wrong with a task's reservations."""
+    seen = set()
+    for each in reserved:
+        if not _WORD.fullmatch(each.kind):
+            yield f"{each.kind!r} is not a valid kind of generic resource: use a name without spaces, commas or '='"
+        elif each.HasField("named") or each.discrete < 0:
+            yield f"generic resource {each.kind} needs a count of 0 or more"
+        elif each.kind in seen:
+            yield f"generic resource {each.kind} is reserved twice: add up the values in one entry"
+        seen.add(each.kind)
+
+
+def claim(
+    kind: str, count: int, offered: Iterable[GenericResource], taken: Iterable[GenericResource]
+) -> list[GenericResource] | None:
+    """Picks `count` free resources of a kind on one node.
+
+    Args:
+        kind: case-sensitive.
+        count: how many the task reserves.
+        offered: all that the node offers.
+        taken: what the node's tasks hold; the node may have offered something else when they got it.
+
+    Returns:
+        What to assign to the task, or None if too few are free.
+    """
+    offers = [each for each in offered if each.kind == kind]
+    held = [each for each in taken if each.kind == kind]
+    names = {each.named for each in held}
+    free = [each for each in offers if each.named and each.named not in names]
+    if any(each.named for each in offers):
+        return free[:count] if len(free) - sum(each.discrete for each in held) >= count else None
+    if _amount(offers) - _amount(held) < count:
+        return None
+    return [GenericResource(kind=kind, discrete=count)] if count else []
+
+
+def are_free(
+    assigned: Iterable[GenericResource], offered: Sequence[GenericResource], taken: Sequence[GenericResource]
+) -> bool:
+    """Returns whether a task can keep exactly these resources next to those that other tasks have `taken`."""
+    return all(
+        each not in taken if each.named else claim(each.kind, each.discrete, offered, taken) is not None
+        for each in assigned
+    )
+
+
+def values_by_kind(resources: Iterable[GenericResource]) -> dict[str, str]:
+    """Returns the count, or the comma-separated names, of each kind."""
+    values: dict[str, list[str]] = {}
+    for each in resources:
+        values.setdefault(each.kind, []).append(each.named or str(each.discrete))
+    return {kind: ",".join(items) for kind, items in values.items()}
+
+
+def _amount(resources: Iterable[GenericResource]) -> int:
+    return sum(1 if each.named else each.discrete for each in resources)
