@@ -39,6 +39,7 @@ from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults, privileges
 from orch_proto import specs_pb2 as specs
 from orch_proto.generic_resources import parse_offers
+from orch_proto.types_pb2 import GenericResource
 from orch_rpc import logs, servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
@@ -72,6 +73,7 @@ class Options:
     log_level: str
     slirp_socket: Path | None = None
     allow: tuple[str, ...] = ()
+    generic_resources: tuple[GenericResource, ...] = ()
     image_gc: WaterMarks | None = None
 
 

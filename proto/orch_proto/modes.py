@@ -5,6 +5,9 @@ from __future__ import annotations
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 
+#: The fields of ``ServiceMode`` that make a service a job.
+JOB_MODES = ("replicated_job", "global_job")
+
 Slot = int | str
 """Which place of its service a task has: a number from 1, or of a global service the id of the node that it is for."""
 
@@ -30,7 +33,7 @@ def wanted_tasks(service: Service) -> int | None:
 
 def is_job(service: Service) -> bool:
     """Returns whether the service's tasks run to completion instead of being kept running."""
-    return service.spec.mode.WhichOneof("mode") in ("replicated_job", "global_job")
+    return service.spec.mode.WhichOneof("mode") in JOB_MODES
 
 
 def concurrent_tasks(spec: ServiceSpec) -> int:

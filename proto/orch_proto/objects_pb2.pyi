@@ -778,12 +778,13 @@ class Task(_message.Message):
     spec_version: _builtins.int
     service_id: _builtins.str
     slot: _builtins.int
-    """1..N for replicated services, 0..N-1 for jobs, 0 for global ones."""
+    """1..N for replicated services and jobs, 0 for global ones."""
     node_id: _builtins.str
     service_name: _builtins.str
     """"shop_web", so that a task can be shown without its service."""
     desired_state: _types_pb2.TaskState.ValueType
     job_iteration: _builtins.int
+    """Set for the tasks of a job: the number of their run, which equals spec_version."""
     stack_id: _builtins.str
     restart_count: _builtins.int
     """How many tasks of this slot came before this one and failed in a row: what a crash loop's back-off is computed from."""

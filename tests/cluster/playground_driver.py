@@ -128,7 +128,7 @@ class Playground:
 
     def playground(self, verb: str, *words: str, ok: bool = True) -> Result:
         """`orch playground VERB` for this playground."""
-        env = {"ORCHD_ALLOW": self.allow} if self.allow else None
+        env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
         return self.orch("playground", verb, "--name", self.name, *words, ok=ok, env=env)
 
     def up(self, *options: str) -> None:

@@ -33,6 +33,10 @@ services:
       replicas: 2
       restart_policy: {delay: 0s}
       resources: {limits: {memory: 64M, cpus: "0.5"}}
+  job:
+    image: test:1
+    command: ["sh", "-c", ":"]
+    deploy: {mode: replicated-job}
 """
 
 Series = dict[str, str]
@@ -105,6 +109,9 @@ def test_prometheus_sees_the_cluster_and_its_containers(clean: Playground, prome
     value('orch_service_replicas_desired{service="seen_web"}', 2)
     value('orch_service_replicas_running{service="seen_web"}', 2)
     value('sum(orch_service_task_failures_total{service="seen_web"})', 1)
+    value('orch_job_slots{service="seen_job",state="completed"}', 1)
+    value('orch_job_completions_desired{service="seen_job"}', 1)
+    assert not prometheus.query('orch_service_replicas_desired{service="seen_job"}')
     value("orch_raft_has_leader", 1)
     by_service = 'container_label_com_docker_swarm_service_name="seen_web"'
     value(f"count(container_memory_working_set_bytes{{{by_service}}} > 0)", 2)

@@ -92,12 +92,16 @@ def _load(arguments: argparse.Namespace) -> LoadedStack:
 
 
 def _set_default_monitor(stack: LoadedStack, duration: str) -> None:
+    from orch_proto.modes import JOB_MODES
+
     try:
         period_ms = parse_duration_ms(duration)
     except ValueError as error:
         what = f"cannot read the monitor period {duration!r}"
         raise UsageError(what, str(error), "set --monitor or ORCH_MONITOR to a duration such as 2s") from error
     for service in stack.spec.services:
+        if service.mode.WhichOneof("mode") in JOB_MODES:
+            continue
         for config in (service.update, service.rollback):
             if not config.HasField("monitor_ms"):
                 config.monitor_ms = period_ms
@@ -271,7 +275,7 @@ def _print_summary(outcome: Outcome, stack: str) -> None:
             str(service.wanted),
             str(service.running),
             str(service.restarts),
-            service.verdict.value,
+            service.state,
         ]
         for service in outcome.services
     ]

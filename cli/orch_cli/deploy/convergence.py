@@ -12,11 +12,13 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_cli.output.tasks import state_word, task_name
-from orch_proto.modes import Slot, is_global, slot_of, wanted_tasks
+from orch_proto.job_runs import SlotState, current_run
+from orch_proto.modes import Slot, is_global, is_job, slot_of, wanted_tasks
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 
 NO_NODE = "no suitable node"
+_NO_ELIGIBLE_NODE = "no node takes tasks and meets its constraints"
 
 
 class Verdict(enum.Enum):
@@ -46,6 +48,7 @@ class ServiceProgress:
         reason: the worst thing to know, a sentence; empty when all is well.
         failing_task: id of the task behind the reason when it failed; its output is worth a look.
         endpoint: how it is reached.
+        completed: how many tasks of a job's current run have completed; None for other services.
     """
 
     name: str
@@ -56,6 +59,17 @@ class ServiceProgress:
     reason: str = ""
     failing_task: str = ""
     endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
+    completed: int | None = None
+
+    @property
+    def achieved(self) -> int:
+        """How many tasks count towards `wanted`: completed ones for a job, else running ones."""
+        return self.running if self.completed is None else self.completed
+
+    @property
+    def state(self) -> str:
+        """The verdict as a word for the user."""
+        return "completed" if self.completed and self.verdict is Verdict.CONVERGED else self.verdict.value
 
 
 _BY_UPDATE: Final = {
@@ -83,6 +97,8 @@ def is_current(task: Task, service: Service) -> bool:
 
 def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     """How far one service has come; ``tasks`` are all of its tasks, old ones too."""
+    if is_job(service):
+        return _evaluate_job(service, tasks)
     live: list[Task] = []
     ended: list[Task] = []
     for task in tasks:
@@ -101,11 +117,9 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     done, given_up = _left_alone(service, live, ended)
     reason, failing = _worst(service, live, ended)
     if counted == 0 and is_global(service):
-        reason = "no node takes tasks and meets its constraints"
+        reason = _NO_ELIGIBLE_NODE
     if given_up and not reason:
-        last = max(given_up, key=lambda task: task.status.timestamp_unix_ms)
-        why = last.status.error or state_word(last.status.state)
-        reason, failing = f"{short_name(last)} failed: {why}; its restart policy allows no further try", last.id
+        reason, failing = _permanent_failure(given_up)
     return ServiceProgress(
         name=service.spec.annotations.name,
         wanted=wanted,
@@ -118,6 +132,42 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
         failing_task=failing,
         endpoint=service.endpoint,
     )
+
+
+def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
+    """A job has converged when every slot of its current run has completed."""
+    run = current_run(service, tasks).values()
+    active = [slot.task for slot in run if slot.state is SlotState.ACTIVE]
+    failed = [slot.task for slot in run if slot.state is SlotState.FAILED]
+    completed = sum(slot.state is SlotState.COMPLETED for slot in run)
+    wanted = wanted_tasks(service)
+    verdict = Verdict.WORKING
+    if service.waits_for:
+        verdict = Verdict.WAITING
+    elif active and all(is_unplaced(task) for task in active):
+        verdict = Verdict.UNPLACED
+    elif not active and wanted is not None and completed + len(failed) >= wanted:
+        verdict = Verdict.FAILED if failed else Verdict.CONVERGED
+    attempts = [task for slot in run for task in slot.attempts]
+    reason, failing = _permanent_failure(failed) if failed else _worst(service, active, attempts)
+    return ServiceProgress(
+        name=service.spec.annotations.name,
+        wanted=wanted or 0,
+        running=sum(task.status.state == TaskState.TASK_STATE_RUNNING for task in active),
+        restarts=sum(slot.task.restart_count for slot in run),
+        verdict=verdict,
+        reason=_NO_ELIGIBLE_NODE if wanted == 0 and is_global(service) else reason,
+        failing_task=failing,
+        endpoint=service.endpoint,
+        completed=completed,
+    )
+
+
+def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
+    """Describes the newest of some tasks that will not be restarted; returns the sentence and the task's id."""
+    last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
+    why = last.status.error or last.status.message or state_word(last.status.state)
+    return f"{short_name(last)} failed: {why}; its restart policy allows no further try", last.id
 
 
 def _left_alone(service: Service, live: list[Task], ended: list[Task]) -> tuple[list[Task], list[Task]]:

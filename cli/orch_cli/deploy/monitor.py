@@ -19,7 +19,7 @@ from orch_cli.deploy.convergence import (
     short_name,
 )
 from orch_proto import defaults
-from orch_proto.modes import Slot, slot_of
+from orch_proto.modes import Slot, is_job, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (
     HEALTH_STATE_HEALTHY,
@@ -50,6 +50,14 @@ class _Restart:
         """Whether the program succeeded and its policy repeats it much later, which is Swarm's idiom for cron."""
         delay_ms = min(self.delay_ms, self.ended.spec.restart.delay_ms)
         return self.ended.status.state == TASK_STATE_COMPLETE and delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
+
+    @property
+    def is_job_crash_loop(self) -> bool:
+        """Whether a job's retries are no longer worth waiting for: they are unlimited, and backing off or slow."""
+        task = self.replacement
+        if task.spec.restart.max_attempts or task.status.state >= TASK_STATE_RUNNING:
+            return False
+        return task.restart_count > defaults.RESTART_BACKOFF_FREE or self.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
 
     @property
     def reason(self) -> str:
@@ -90,11 +98,9 @@ class TaskMonitor:
             self._note_running(own, now_s, now_unix_s)
             if name not in found or found[name].verdict not in (Verdict.CONVERGED, Verdict.WORKING):
                 continue
-            if service.spec.mode.WhichOneof("mode") in ("replicated_job", "global_job"):
-                continue  # a job is judged by its completions
             left_s = {task.id: self._left_s(task, service, now_s) for task in own}
             unstable = [task for task in own if task.desired_state <= TASK_STATE_RUNNING and left_s[task.id] > 0]
-            if unstable and found[name].verdict is Verdict.CONVERGED:
+            if unstable and not is_job(service) and found[name].verdict is Verdict.CONVERGED:
                 reason = f"checking that new tasks stay up for {monitor_ms(service.spec.update) / 1000:g} s"
                 found[name] = replace(found[name], verdict=Verdict.WORKING, reason=reason)
             if restarts := _restarts(own, unstable):
@@ -127,8 +133,10 @@ class TaskMonitor:
 
     def _judge_restarts(self, service: Service, progress: ServiceProgress, restarts: list[_Restart]) -> ServiceProgress:
         is_updating = service.update_status.state == UPDATE_STATE_UPDATING
+        if is_job(service):
+            restarts = [each for each in restarts if each.is_job_crash_loop]
         crashes = [each for each in restarts if not each.is_periodic]
-        if not crashes and len(restarts) >= progress.wanted:
+        if restarts and not crashes and len(restarts) >= progress.wanted:
             return replace(progress, verdict=Verdict.CONVERGED, reason="")
         for crash in crashes:
             repeated = crash.ended.restart_count > 0 and crash.ended.id not in self._tolerated

@@ -49,6 +49,8 @@ class QuietProgress:
 
 def _word(service: ServiceProgress) -> str:
     """What a service is doing, in a word or the reason."""
+    if service.completed is not None and service.wanted:
+        return service.reason or (f"{service.running} running" if service.running else service.state)
     if service.verdict is Verdict.CONVERGED:
         return "running" if service.wanted else service.reason or "nothing wanted"
     return service.reason or ("updating" if service.running == service.wanted else service.verdict.value)
@@ -66,14 +68,15 @@ class PlainProgress:
         """Prints the services that changed."""
         for service in services:
             word = _word(service)
-            state = (service.running, service.wanted, service.restarts, word)
+            state = (service.achieved, service.wanted, service.restarts, word)
             if self._shown.get(service.name) != state:
                 self._shown[service.name] = state
                 stamp = time.strftime("%H:%M:%S")
                 name = service.name.removeprefix(self._prefix)
-                line = f"{stamp} {name} {service.running}/{service.wanted} running"
+                goal = "running" if service.completed is None else "completed"
+                line = f"{stamp} {name} {service.achieved}/{service.wanted} {goal}"
                 restarts = f", restarted {service.restarts} times" if service.restarts else ""
-                line += "" if word == "running" else f", {word}"
+                line += "" if word == goal else f", {word}"
                 print(f"{line}{restarts} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
     def close(self) -> None:
@@ -103,6 +106,8 @@ class JsonProgress:
                     "reason": service.reason,
                     "elapsed_s": round(elapsed_s, 3),
                 }
+                if service.completed is not None:
+                    record["completed"] = service.completed
                 print(json.dumps(record, ensure_ascii=False), file=self._stream, flush=True)
 
     def close(self) -> None:
@@ -139,7 +144,7 @@ class TerminalProgress:
         self._lines = len(lines)
 
     def _line(self, service: ServiceProgress, width: int) -> str:
-        filled = _BAR if not service.wanted else min(_BAR, service.running * _BAR // service.wanted)
+        filled = _BAR if not service.wanted else min(_BAR, service.achieved * _BAR // service.wanted)
         mark = (
             "✔"
             if service.verdict is Verdict.CONVERGED
@@ -149,7 +154,7 @@ class TerminalProgress:
         )
         bar = "█" * filled + "░" * (_BAR - filled)
         name = service.name.removeprefix(self._prefix)
-        return f"{mark} {name:<{width}}  {bar}  {service.running}/{service.wanted}  {_word(service)}"
+        return f"{mark} {name:<{width}}  {bar}  {service.achieved}/{service.wanted}  {_word(service)}"
 
     def close(self) -> None:
         """The lines stay as they were drawn last."""

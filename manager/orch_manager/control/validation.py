@@ -21,6 +21,7 @@ from orch_proto import defaults
 from orch_proto.data_path import port_problem
 from orch_proto.file_templates import problem_of
 from orch_proto.generic_resources import reservation_problems
+from orch_proto.modes import JOB_MODES
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.published_ports import exclude, names_interface, place_of, ports_clash
 from orch_proto.registries import login_name, stack_of
@@ -97,7 +98,7 @@ def service(spec: ServiceSpec) -> Problems:
         )
     mode = spec.mode.WhichOneof("mode") or "replicated"
     replicas = spec.mode.replicated.replicas or spec.mode.replicated_job.total_completions
-    if mode in ("replicated_job", "global_job") and spec.HasField("update"):
+    if mode in JOB_MODES and spec.HasField("update"):
         yield "a job cannot have an update_config, because every update starts a new run: remove it"
     elif mode in ("global", "global_job") and spec.task.placement.max_replicas_per_node:
         yield "max_replicas_per_node is for replicated services: a global one has one task per node"

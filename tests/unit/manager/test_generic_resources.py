@@ -35,7 +35,7 @@ def test_only_free_resources_are_claimed(offered: str, taken: str, expected: str
 
 
 @pytest.mark.parametrize(("taken", "expected"), [("gpu=b ssd=1", True), ("gpu=a", False), ("ssd=2", False)])
-def test_inherited_resources_must_still_be_free(taken: str, expected: bool) -> None:
+def test_inherited_resources_must_still_be_free(taken: str, *, expected: bool) -> None:
     """A task that a node restarted on its own cannot keep what another task has been given."""
     offered = parse_offers(["gpu=a", "gpu=b", "ssd=2"])
     assert are_free(parse_offers(["gpu=a", "ssd=1"]), offered, parse_offers(taken.split())) is expected

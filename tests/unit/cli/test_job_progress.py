@@ -1,0 +1,54 @@
+"""How a deploy judges a job."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_cli.deploy.convergence import Verdict
+from orch_cli.deploy.monitor import TaskMonitor
+from orch_manager import tasks as states
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import TaskState
+
+
+def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Verdict:
+    """Judges a job, given the states of the successive attempts in each slot."""
+    job = Service(id="job", spec_version=1)
+    job.spec.mode.replicated_job.total_completions = len(slots)
+    job.spec.task.restart.max_attempts = max_attempts
+    tasks: list[Task] = []
+    for slot, attempts in enumerate(slots, 1):
+        for number, state in enumerate(attempts):
+            task = states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0, term=0)
+            task.status.state, task.restart_count = state, number
+            task.status.message = "no suitable node" if state == states.PENDING else ""
+            task.desired_state = states.SHUTDOWN if states.has_ended(task) else states.RUNNING
+            tasks.append(task)
+    monitor = TaskMonitor()
+    monitor.evaluate([job], {}, now_s=0, now_unix_s=0)
+    return monitor.evaluate([job], {"job": tasks}, now_s=1, now_unix_s=1)[0].verdict
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ([states.COMPLETE], [states.FAILED, states.COMPLETE], Verdict.CONVERGED),
+        ([states.RUNNING], [states.RUNNING], Verdict.WORKING),
+        ([states.COMPLETE], [], Verdict.WORKING),
+        ([states.RUNNING], [states.PENDING], Verdict.WORKING),
+        ([states.COMPLETE], [states.PENDING], Verdict.UNPLACED),
+        ([states.COMPLETE], [states.FAILED] * 3 + [states.READY], Verdict.WORKING),
+        ([states.COMPLETE], [states.FAILED] * 4 + [states.READY], Verdict.FAILED),
+    ],
+)
+def test_a_job_is_judged_by_its_completions(
+    first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: Verdict
+) -> None:
+    """Running is not enough, queueing behind the job's own tasks is progress, and a crash loop is a failure."""
+    assert verdict(first, second) is expected
+
+
+def test_limited_retries_are_awaited() -> None:
+    """A job with max_attempts fails the deploy only when it has used them up."""
+    assert verdict([states.FAILED] * 5 + [states.READY], max_attempts=5) is Verdict.WORKING
+    assert verdict([states.FAILED] * 6, max_attempts=5) is Verdict.FAILED
