@@ -5,7 +5,6 @@ read, and change who is a member.
 """
 
 import asyncio
-import logging
 import random
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -46,8 +45,9 @@ from orch_raft.proposals import Proposal
 from orch_raft.storage import RecoveredState, Storage, open_storage
 from orch_raft.transport.seam import Transport
 from orch_raft.turns import Turns
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 #: A leader that is stopped hands over first, if that takes no longer.
 _FAREWELL_S = 1.0
 _READ_TIMEOUT_S = 10.0
@@ -112,10 +112,14 @@ class ReplicatedEngine:
                 self._fail(error)
             await self._release()
             raise
-        _logger.info(
-            "consensus runs member=%x role=%s term=%d applied_index=%d members=%d folder=%s",
-            *(self._member_id, turns.standing.role.value, turns.standing.term, turns.applier.index),
-            *(len(turns.membership.members), self._folder),
+        _log.info(
+            "raft.started",
+            member=f"{self._member_id:x}",
+            role=turns.standing.role.value,
+            term=turns.standing.term,
+            applied_index=turns.applier.index,
+            members=len(turns.membership.members),
+            folder=self._folder,
         )
 
     async def stop(self) -> None:
@@ -381,7 +385,7 @@ class ReplicatedEngine:
         try:
             await self.transfer_leadership(turns.best_successor(), timeout_s=_FAREWELL_S)
         except (MembershipError, ProposalError) as error:
-            _logger.warning("stops as leader: %s", error)
+            _log.warning("raft.handover_failed", error=error)
 
     async def _release(self) -> None:
         """Close the folder and end the threads."""
@@ -403,7 +407,7 @@ class ReplicatedEngine:
         """It is over: nothing can be promised any more."""
         if self._failure is not None:
             return
-        _logger.critical("consensus failed and must stop: %s", error)
+        _log.error("raft.failed", error=error)
         self._failure = error
         if self._turns is not None:
             self._turns.fail(error)

@@ -5,7 +5,6 @@ as their writers were told ("outcome unknown"). The others are removed by entrie
 never used again, and what they still send is refused. (SwarmKit: raft.go, ForceNewCluster)
 """
 
-import logging
 from pathlib import Path
 
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage
@@ -15,8 +14,9 @@ from orch_raft.log.files import Files
 from orch_raft.log.records import Entry, EntryKind, HardState
 from orch_raft.membership import Membership, decode_change, encode_change
 from orch_raft.storage import RecoveredState, open_storage
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 #: Agents obey no leader of an older term than one they have obeyed, and the lost managers may have held elections that
 #: this one never heard of: what goes on alone leaves all of them behind.
 TERMS_AHEAD = 1 << 20
@@ -60,7 +60,7 @@ def force_new_cluster(
         if changes:
             entries, hard_state = _ending(recovered, own_id, changes)
             storage.log.append(entries, hard_state)
-            _logger.warning("goes on alone member=%x removed=%d term=%d", own_id, len(others), hard_state.term)
+            _log.warning("raft.new_cluster_forced", member=f"{own_id:x}", removed=len(others), term=hard_state.term)
         return others
     finally:
         storage.close()

@@ -1,7 +1,6 @@
 """Snapshots of this member's own state, and those that the leader sends."""
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -15,8 +14,9 @@ from orch_raft.log.snapshots import SnapshotFolder, SnapshotReceiver
 from orch_raft.log_worker import Worker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 
 
 class Snapshotter:
@@ -109,12 +109,14 @@ class Snapshotter:
         storage = self._storage
         try:
             size_bytes = await self._thread.run(lambda: storage.snapshots.save(meta, write_state))
-        except Exception:
-            _logger.exception("snapshot failed index=%d; the log is kept, and grows until one succeeds", meta.index)
+        except Exception as error:
+            _log.exception(
+                "raft.snapshot_failed", error, index=meta.index, effect="the log grows until a snapshot succeeds"
+            )
             self._observer.snapshot_failed()
             return
         self._observer.snapshot_written(time.monotonic() - started_s, size_bytes)
-        _logger.info("snapshot written index=%d term=%d bytes=%d", meta.index, meta.term, size_bytes)
+        _log.info("raft.snapshot_written", index=meta.index, term=meta.term, bytes=size_bytes)
         retires_keys = self._retire_after is not None and meta.index >= self._retire_after
         through_index = meta.index if retires_keys else meta.index - self._options.keep_entries
         try:

@@ -1,13 +1,12 @@
 """What this member is in the cluster, and what was said of it."""
 
-import logging
-
 from orch_raft.core.messages import NOBODY
 from orch_raft.core.node import RaftNode
 from orch_raft.engine import LeadershipChange, Role
 from orch_raft.leadership import LeadershipFeed
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 
 
 class Standing:
@@ -58,6 +57,11 @@ class Standing:
 
     def _publish(self, change: LeadershipChange) -> None:
         if change.is_leader != self._announced.is_leader or change.leader_id != self._announced.leader_id:
-            _logger.info("leadership term=%d leader=%x self=%s", change.term, change.leader_id or 0, change.is_leader)
+            _log.info(
+                "raft.leader_changed",
+                term=change.term,
+                leader=f"{change.leader_id:x}" if change.leader_id else "none",
+                is_leader=change.is_leader,
+            )
         self._announced = change
         self._feed.publish(change)

@@ -5,7 +5,6 @@ applies. What is slow is elsewhere: the disk in a thread (`log_writing`), snapsh
 """
 
 import asyncio
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -31,8 +30,9 @@ from orch_raft.standing import Standing
 from orch_raft.storage import Storage
 from orch_raft.transport.seam import Transport
 from orch_raft.watchdog import LoopWatchdog
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 
 
 class Turns:
@@ -151,7 +151,7 @@ class Turns:
         except FatalError as error:
             self.fail(error)
         except Exception as error:
-            _logger.exception("consensus met a defect")
+            _log.exception("raft.internal_error", error)
             self.fail(EngineDefect(error))
 
     def _work(self) -> None:
@@ -246,12 +246,14 @@ class Turns:
 
     def install(self, meta: SnapshotMeta, install: SnapshotInstaller | None) -> None:
         """See `WritingEvents.install`."""
+        started_s = time.monotonic()
         if install is not None:
             install()
         self.applier.restored(meta)
         self.snapshotter.installed(meta)
         self.incoming.settled()
-        _logger.info("installed the leader's snapshot index=%d term=%d", meta.index, meta.term)
+        self._observer.snapshot_installed(time.monotonic() - started_s)
+        _log.info("raft.snapshot_installed", index=meta.index, term=meta.term)
 
     def installed(self) -> None:
         """See `WritingEvents.installed`."""
@@ -330,12 +332,12 @@ class Turns:
         stalled_s = self._watchdog.tick(now_s)
         if stalled_s:
             self._observer.loop_stalled(stalled_s)
-            _logger.warning("the event loop stalled for %.2f s", stalled_s)
+            _log.warning("raft.event_loop_stalled", seconds=f"{stalled_s:.2f}")
         # One, however late: who was not heard because nobody listened is not silent.
         self._ticks_due = 1
         self.book.expire(now_s)
         if self._watchdog.should_hand_over(now_s) and self.standing.is_leader:
-            _logger.error("the event loop stalls again and again: hands leadership over")
+            _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
             self.core.transfer(self.best_successor())
         self.wake()
 

@@ -7,7 +7,6 @@ and each is still atomic.
 
 import asyncio
 import inspect
-import logging
 import time
 from collections import deque
 from collections.abc import Callable
@@ -25,8 +24,9 @@ from orch_manager.store.writes import note_write
 from orch_proto.defaults import PROPOSAL_TIMEOUT_MS, TRANSACTION_BYTES, TRANSACTION_CHANGES, WATCH_QUEUE_EVENTS
 from orch_raft.engine import Engine, StateMachine
 from orch_raft.errors import EngineStopped, NotLeader, OutcomeUnknown, ProposalError
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("store")
 R = TypeVar("R")
 
 #: Writers that may wait; bounds memory, more are refused.
@@ -339,7 +339,7 @@ class Store:
             except (EngineStopped, NotLeader):
                 return  # a member leads, and takes proposals, only after it has applied its whole log
             except ProposalError as error:
-                _logger.warning("store waits for a write of unknown outcome to settle: %s", error)
+                _log.warning("store.write_outcome_unknown", error=error)
                 while self._waiting:
                     _fail(self._waiting.popleft(), error)
                 await asyncio.sleep(_SETTLE_RETRY_S)

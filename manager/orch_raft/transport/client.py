@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import Any, BinaryIO, cast
 
@@ -16,10 +15,11 @@ from orch_raft.engine import Member
 from orch_raft.transport.peer import Peer
 from orch_raft.transport.seam import Receiver, SnapshotOpener
 from orch_raft.transport.wire import Encoder, encode_meta
+from orch_rpc import logs
 from orch_rpc.certificates import MANAGER_SERVER_NAME
 from orch_rpc.identity import IdentitySource
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 #: Makes a channel to `host:port`. The transport closes it. May raise OrchError.
 ChannelFactory = Callable[[str], grpc.aio.Channel]
 #: How long a member that has left is still sent to: it has to hear that it was removed.
@@ -193,7 +193,7 @@ class GrpcTransport:
             raise
         except Exception as error:
             why = error.code() if isinstance(error, grpc.aio.AioRpcError) else str(error) or type(error).__name__
-            _logger.warning("snapshot to member %x at %s failed: %s", peer.raft_id, peer.address, why)
+            _log.warning("raft.snapshot_send_failed", member=f"{peer.raft_id:x}", address=peer.address, error=why)
         finally:
             del self._snapshots[peer.raft_id]
         self._tell_snapshot(peer.raft_id, ok=ok)

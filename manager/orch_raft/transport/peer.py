@@ -5,7 +5,6 @@ a member that does not answer.
 """
 
 import asyncio
-import logging
 import random
 from collections import deque
 from collections.abc import Callable
@@ -18,8 +17,9 @@ from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.wire import Encoder
+from orch_rpc import logs
 
-_logger = logging.getLogger(__name__)
+_log = logs.get("raft")
 #: Data in one batch, below gRPC's bound on a message with room for one entry more.
 _BATCH_BYTES = 1024 * 1024
 _BACKOFF_FIRST_S = 0.05
@@ -120,7 +120,9 @@ class Peer:
                 # Whatever it is (no certificate, nobody there, a defect), consensus goes on with the others.
                 code = error.code() if isinstance(error, _StreamEnded | grpc.aio.AioRpcError) else None
                 why = code.name if code is not None else str(error) or type(error).__name__
-                _logger.info("stream to member %x at %s ended: %s", self.raft_id, self.address, why)
+                # An unreachable peer is reported once, not at every retry.
+                log = _log.info if self._backoff_s == _BACKOFF_FIRST_S else _log.debug
+                log("raft.stream_ended", member=f"{self.raft_id:x}", address=self.address, reason=why)
                 if code is grpc.StatusCode.NOT_FOUND:
                     self._removed(self.raft_id)
             self._drop()

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from orch_manager.metrics import ManagerMetrics, RaftObserver
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member, MembershipAction, MembershipChange, Role, Suffrage
+from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
 from orch_raft.errors import MembershipError, NotLeader, OutcomeUnknown, ProposalError, ReadUnconfirmed, Removed
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import found_cluster, prepare_joiner
+from orch_rpc import logs
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.memory_network import MemoryNetwork, MemoryTransport
 
@@ -60,7 +62,7 @@ class Cluster:
         """A member's state folder."""
         return self.folder / f"member-{raft_id}"
 
-    def make(self, raft_id: int) -> ReplicatedEngine:
+    def make(self, raft_id: int, observer: Observer | None = None) -> ReplicatedEngine:
         """A new engine over a member's folder."""
         self.machines[raft_id] = CountingMachine()
         self.engines[raft_id] = ReplicatedEngine(
@@ -69,6 +71,7 @@ class Cluster:
             transport=MemoryTransport(self.network),
             options=self.options,
             rng=random.Random(raft_id),
+            observer=observer,
         )
         return self.engines[raft_id]
 
@@ -173,8 +176,10 @@ def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> None:
     run(body)
 
 
-def test_a_member_that_was_away_for_long_gets_a_snapshot(cluster: Cluster) -> None:
-    """Who missed what the log has no more is sent a snapshot, also when a first try breaks, and goes on from there."""
+def test_a_member_that_was_away_for_long_gets_a_snapshot(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    """A member behind the compacted log installs a snapshot, even if the first try fails, and logs and counts it."""
+    caplog.set_level("INFO", logs.ROOT)
+    metrics = ManagerMetrics()
 
     async def body() -> None:
         await cluster.grow(3)
@@ -187,8 +192,10 @@ def test_a_member_that_was_away_for_long_gets_a_snapshot(cluster: Cluster) -> No
             batch = (b"%d" % number + b"x" * 300 for number in range(start, start + 50))
             await asyncio.gather(*(leader.propose(data, timeout_s=TIMEOUT_S) for data in batch))
         cluster.network.fail_snapshots = 1
-        await cluster.make(away).start()
+        await cluster.make(away, RaftObserver(metrics)).start()
         await cluster.agree()
+        assert metrics.registry.get_sample_value("orch_raft_snapshots_installed_total") >= 1
+        assert "raft.snapshot_installed" in caplog.text
         assert cluster.machines[away].restored >= 1
         assert cluster.network.snapshots_sent >= 1
         await leader.propose(b"last", timeout_s=TIMEOUT_S)
