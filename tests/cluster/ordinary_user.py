@@ -42,22 +42,31 @@ def _enter_host(folder: Path) -> None:
         if target.exists():
             mounts.mount(str(folder / name), str(target), "", mounts.MS_BIND)
     mounts.mount(str(folder / "tun"), "/dev/net/tun", "", mounts.MS_BIND)
-    for place in {Path(sys.base_prefix).resolve(), Path(sys.prefix).resolve(), Path(__file__).resolve().parents[2]}:
-        _open_way(place)
+    expose([Path(sys.base_prefix), Path(sys.prefix), Path(__file__).resolve().parents[2]])
 
 
-def _open_way(place: Path) -> None:
-    """Let everybody reach a folder that stands below a closed one, such as root's home, and nothing else there."""
-    closed = next((folder for folder in reversed(place.parents) if not folder.stat().st_mode & stat.S_IXOTH), None)
-    if closed is None:
-        return
-    tree = mounts.open_tree(mounts.AT_FDCWD, str(place), mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
-    mounts.mount("tmpfs", str(closed), "tmpfs", 0, "mode=755")
-    place.mkdir(parents=True, exist_ok=True)
-    target = os.open(place, os.O_PATH)
-    mounts.move_mount_fd(tree, target, str(place))
-    os.close(target)
-    os.close(tree)
+def expose(folders: list[Path]) -> None:
+    """Let every user reach folders below private ones, such as root's home, and hide everything else there.
+
+    Call this in a private mount namespace.
+    """
+    # Clone all first: the tmpfs that covers a private folder also hides the other folders below it.
+    trees = {
+        folder: mounts.open_tree(mounts.AT_FDCWD, str(folder), mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
+        for folder in sorted({folder.resolve() for folder in folders})
+    }
+    umask = os.umask(0o022)
+    for folder, tree in trees.items():
+        for parent in reversed(folder.parents):
+            if parent.exists() and not parent.stat().st_mode & stat.S_IXOTH:
+                mounts.mount("tmpfs", str(parent), "tmpfs", 0, "mode=755")
+        if not folder.exists():
+            folder.mkdir(parents=True)
+            target = os.open(folder, os.O_PATH)
+            mounts.move_mount_fd(tree, target, str(folder))
+            os.close(target)
+        os.close(tree)
+    os.umask(umask)
 
 
 def main() -> None:

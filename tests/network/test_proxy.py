@@ -76,7 +76,11 @@ class Node:
         with inside(self.lab.client_path):
             client = socket.socket()
         client.settimeout(20)
-        client.connect((self.lab.NODE_ADDRESS, port))
+        try:
+            client.connect((self.lab.NODE_ADDRESS, port))
+        except OSError:
+            client.close()  # an unclosed socket raises a ResourceWarning, which fails the test
+            raise
         return client
 
 
