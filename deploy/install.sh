@@ -31,7 +31,10 @@ deploy/prepare-host.sh --packages-only
 python=$(deploy/prepare-host.sh --print-python)
 venv=$stage/opt/orch/venv
 install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/system"
-[ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
+# After a distribution upgrade, the environment has lost its interpreter or holds packages for the previous one.
+if ! "$venv/bin/python" -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] && [ ! "$venv/bin/python" -ef "$python" ]; }; then
+  "$python" -m venv --clear "$venv"
+fi
 quiet=(--quiet --quiet --disable-pip-version-check --no-input)
 # The lock file holds development's packages too; as constraints it pins only what orch itself asks for.
 constraints=$(mktemp)

@@ -1,42 +1,70 @@
 #!/usr/bin/env bash
 # Installs on a Debian or Ubuntu host what orch needs and is missing, and makes .venv with the locked versions.
 #
-#   deploy/prepare-host.sh                   what a node needs, and .venv
+#   deploy/prepare-host.sh                   what a node and the examples need, and .venv
 #   deploy/prepare-host.sh --tests           and what the tests need besides
 #   deploy/prepare-host.sh --python-only     .venv alone: enough for unit tests, and for orch against a cluster elsewhere
 #   deploy/prepare-host.sh --packages-only   what a node needs, no .venv
 #   deploy/prepare-host.sh --print-python    prints which Python is used
+#
+# PYTHON names the interpreter, 3.11 or newer. Without it, .venv keeps its interpreter and a new one gets python3.
+# ORCH_VENV names a folder to use in place of .venv.
 #
 # Run again, it changes nothing when nothing is missing. It needs root (or sudo) only when packages are missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin:/sbin"
 
-# command to look for : Debian package that brings it
-node_needs=(ip:iproute2 nft:nftables busybox:busybox-static)
-test_needs=(conntrack:conntrack prometheus:prometheus promtool:prometheus debootstrap:debootstrap newuidmap:uidmap slirp4netns:slirp4netns docker-registry:docker-registry)
+venv=${ORCH_VENV:-.venv}
+
+# Each entry is WHAT:PACKAGE, where WHAT is a command, a library or a pattern of files that the Debian package provides.
+node_needs=(ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/etc/ssl/certs/ca-*.crt:ca-certificates')
+# compose-examples/ builds its images from these. redis-tools contains the Redis server, but no service that starts it.
+example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools)
+test_needs=(
+  conntrack:conntrack prometheus:prometheus promtool:prometheus newuidmap:uidmap slirp4netns:slirp4netns
+  docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
+  sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils debootstrap:debootstrap
+)
 
 say() { printf 'prepare-host: %s\n' "$*" >&2; }
 fail() { say "$*"; exit 1; }
 
 needs=("${node_needs[@]}")
 case "${1:-}" in
-  "" | --packages-only) ;;
-  --tests) needs+=("${test_needs[@]}") ;;
+  --packages-only) ;;
+  "") needs+=("${example_needs[@]}") ;;
+  --tests) needs+=("${example_needs[@]}" "${test_needs[@]}") ;;
   --python-only | --print-python) needs=() ;;
   *) fail "unknown option $1: they stand at the top of this script" ;;
 esac
 
+# Prints the real path of an interpreter, which is outside of any virtual environment; fails if it is too old.
+resolve_python() {
+  "$1" -c 'import os, sys; sys.version_info >= (3, 11) or sys.exit(1); print(os.path.realpath(sys._base_executable))' 2>/dev/null
+}
+
+# Prints the interpreter to use. The arguments are candidates to try before those on PATH.
 find_python() {
   local candidate
-  for candidate in "${PYTHON:-python3}" python3 python3.13 python3.12 python3.11; do
-    if command -v "$candidate" >/dev/null &&
-      "$candidate" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null; then
-      command -v "$candidate"
-      return
-    fi
+  if [ -n "${PYTHON:-}" ]; then
+    resolve_python "$PYTHON" || fail "cannot use PYTHON=$PYTHON: it is not Python 3.11 or newer; correct or unset it"
+    return
+  fi
+  for candidate in "$@" python3 $(compgen -c python3. | grep -Ex 'python3\.[0-9]+' | sort -urV); do
+    if resolve_python "$candidate"; then return; fi
   done
-  fail "there is no Python 3.11, 3.12 or 3.13 on PATH: orch needs one of them; install python3 (Debian 12 has 3.11)"
+  fail "cannot find Python 3.11 or newer on PATH: install one, or set PYTHON to its path"
+}
+
+is_installed() {
+  case "$1" in
+    /*) compgen -G "$1" ;;
+    lib*.so.*) ldconfig -p | grep -F "$1" ;;
+    # Debian installs a dynamically linked busybox by default, which cannot start in an otherwise empty image.
+    busybox) command -v busybox && ! ldd "$(command -v busybox)" ;;
+    *) command -v "$1" ;;
+  esac >/dev/null 2>&1
 }
 
 as_root() {
@@ -89,21 +117,26 @@ fi
 missing=()
 for need in "${needs[@]}"; do
   package=${need#*:}
-  command -v "${need%%:*}" >/dev/null || [[ " ${missing[*]-} " == *" $package "* ]] || missing+=("$package")
+  is_installed "${need%%:*}" || [[ " ${missing[*]-} " == *" $package "* ]] || missing+=("$package")
 done
-python=$(find_python)
-"$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+[ -n "${PYTHON:-}" ] || compgen -c python3 >/dev/null || install_packages python3
+if [ "${1:-}" = --packages-only ]; then python=$(find_python); else python=$(find_python "$venv/bin/python"); fi
+"$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=("${python##*/}-venv")
 [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
 if [ "${1:-}" = --packages-only ]; then exit; fi
 
 # The stamp names all that decides what .venv holds; it is written last, so a broken installation is made anew.
-stamp="$("$python" -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock agent/orch-runtime | sha256sum) $PWD"
-if [ "$(cat .venv/orch-stamp 2>/dev/null)" != "$stamp" ]; then
-  say "making .venv (with $python)"
-  [ -x .venv/bin/python ] && .venv/bin/python -c 'import pip' 2>/dev/null || "$python" -m venv --clear .venv
+stamp="$python $("$python" -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock agent/orch-runtime cli/orch | sha256sum) $PWD"
+if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
+  say "making $venv (with $python)"
+  if [ "$(resolve_python "$venv/bin/python")" != "$python" ] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then
+    [ -e "$venv/pyvenv.cfg" ] || [ -z "$(ls -A "$venv" 2>/dev/null)" ] ||
+      fail "cannot replace $venv: it is not a virtual environment; remove it, or set ORCH_VENV to another folder"
+    "$python" -m venv --clear "$venv"
+  fi
   quiet=(--quiet --quiet --disable-pip-version-check --no-input)
   # Packages first, each checked against its digest; then the project itself, built with the locked back end.
-  .venv/bin/python -m pip install "${quiet[@]}" --require-hashes -r requirements-dev.lock
-  .venv/bin/python -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
-  printf '%s' "$stamp" >.venv/orch-stamp
+  "$venv/bin/python" -m pip install "${quiet[@]}" --require-hashes -r requirements-dev.lock
+  "$venv/bin/python" -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
+  printf '%s' "$stamp" >"$venv/orch-stamp"
 fi

@@ -12,7 +12,7 @@ case "${1:-}" in
   *) printf 'quickstart: unknown option %s: only --setup-only is known\n' "$1" >&2; exit 2 ;;
 esac
 
-deploy/prepare-host.sh
+ORCH_VENV=.venv deploy/prepare-host.sh
 orch="$PWD/.venv/bin/orch"
 if [ "${1:-}" = --setup-only ]; then
   "$orch" version --client 2>/dev/null || "$orch" version

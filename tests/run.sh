@@ -5,8 +5,10 @@
 #   tests/run.sh --quick         checks of the source and the unit tests: no root needed, under a minute
 #   tests/run.sh --long          the long tests as well
 #   tests/run.sh [...] -- ARGS   hands ARGS to pytest (-k name, -x, --lf)
+#   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
 cd "$(dirname "$0")/.."
+unset ORCH_VENV
 
 # The first need nothing of the host and share its cores; the others are alone on it, as they look for what they leave behind.
 side_by_side=(tests/unit tests/simulation tests/mutation)
@@ -28,11 +30,17 @@ done
 # The other tests make namespaces, cgroups and mounts.
 if [ -z "$quick" ] && [ "$(id -u)" != 0 ]; then
   command -v sudo >/dev/null || { echo 'run.sh: the tests need root and there is no sudo: run this as root' >&2; exit 1; }
-  exec sudo --preserve-env=CI,PATH bash tests/run.sh "${given[@]}"
+  # As this user, so that .venv stays theirs and pip reads their configuration.
+  deploy/prepare-host.sh --tests
+  # env, because sudo and sudo-rs differ in which variables they preserve.
+  exec sudo env "PATH=$PATH" ${CI:+"CI=$CI"} bash tests/run.sh "${given[@]}"
 fi
 
 if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests; fi
 export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
+
+# The long tests include tests/guest, which boots its own kernel (User-Mode Linux, x86 only).
+if [ -z "$quick" ] && [ ${#marks[@]} = 0 ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi
 
 failed=()
 check() {

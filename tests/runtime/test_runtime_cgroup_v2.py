@@ -10,6 +10,7 @@ import pytest
 from orch_runtime.cgroups import read_cgroup_mounts
 from orch_runtime.cgroups.v2 import CgroupV2
 from orch_runtime.kernel import process
+from orch_runtime.kernel.descriptors import P_PIDFD
 from runtime.runtime_node import wait_for
 
 
@@ -32,7 +33,7 @@ def test_birth_freeze_kill(tmp_path: Path) -> None:
         events = Path(f"{mount}/orch-test-{os.getpid()}/n/c/cgroup.events")
         wait_for(lambda: "frozen 1" in events.read_text(), "frozen")
         backend.kill("c")
-        ended = os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+        ended = os.waitid(P_PIDFD, pidfd, os.WEXITED)
         os.close(pidfd)
         assert ended is not None
         assert ended.si_status == 9

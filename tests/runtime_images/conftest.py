@@ -13,6 +13,7 @@ from orch_agent.build.runtime_runner import RuntimeStepRunner
 from orch_agent.images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
+from orch_runtime.kernel.descriptors import pidfd_open
 
 BUSYBOX = shutil.which("busybox")
 
@@ -73,7 +74,7 @@ def _runs(process: Path, root: str) -> bool:
 
 def _wait_gone(pid: int) -> None:
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = pidfd_open(pid)
     except ProcessLookupError:
         return
     select.select([descriptor], [], [], 20)

@@ -6,13 +6,13 @@ frozen, and usage is what /proc tells of the processes that there are.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
 import errno
 import os
 
 from orch_runtime.cgroups.interface import CgroupBackend, read_file
 from orch_runtime.config.defaults import DEFAULT_PIDS_LIMIT
 from orch_runtime.errors import KernelError
+from orch_runtime.kernel.descriptors import pidfd_open, pidfd_send_signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class NoCgroups(CgroupBackend):
         """Take the process as the group's first; one that has ended already is fine."""
         self.remove(name)
         try:
-            self._first[name] = (pid, os.pidfd_open(pid))
+            self._first[name] = (pid, pidfd_open(pid))
         except ProcessLookupError:
             self._first[name] = (0, -1)
 
@@ -80,7 +80,7 @@ class NoCgroups(CgroupBackend):
         _, pidfd = self._first.get(name, (0, -1))
         if pidfd >= 0:
             try:
-                _signal.pidfd_send_signal(pidfd, 9)
+                pidfd_send_signal(pidfd, 9)
             except ProcessLookupError:
                 return
 

@@ -9,6 +9,7 @@ import os
 from orch_runtime.config.filter_compaction import compact
 from orch_runtime.config.reader import Reader
 from orch_runtime.errors import InvalidConfig, Refused
+from orch_runtime.kernel.descriptors import memfd_create
 from orch_runtime.kernel.seccomp import NEW_LISTENER
 
 TYPE_CHECKING = False
@@ -170,7 +171,7 @@ def compile_filter(
                 raise seccomp.fail("architectures", f"{name!r} is not known to libseccomp")
             library.seccomp_arch_add(context, token)
         _add_rules(library, context, seccomp, default)
-        fd = os.memfd_create("seccomp", os.MFD_CLOEXEC)
+        fd = memfd_create("seccomp")
         try:
             if library.seccomp_export_bpf(context, fd) < 0:
                 raise InvalidConfig(path, "libseccomp cannot make a program of it")

@@ -10,6 +10,7 @@ import _socket  # the C module: see child.steps
 import os
 import select
 
+from orch_runtime.kernel.descriptors import pidfd_open
 from orch_runtime.oci.mount_options import OciMount
 from orch_runtime.values import replace
 
@@ -55,7 +56,7 @@ def listen(state_folder: str) -> _socket.socket | None:
 def pass_on(listener: _socket.socket, record: Record, host_socket: str) -> None:
     """Wait until the container says that it is ready, or ends; tell the host the former."""
     try:
-        pidfd = os.pidfd_open(record.pid)
+        pidfd = pidfd_open(record.pid)
     except ProcessLookupError:
         pidfd = -1
     while True:

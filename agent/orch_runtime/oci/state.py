@@ -5,11 +5,11 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
 import os
 
 from orch_runtime.config.parts import check_id
 from orch_runtime.errors import AlreadyExists, InvalidConfig, KernelError, NotFound
+from orch_runtime.kernel.descriptors import pidfd_open, pidfd_send_signal
 from orch_runtime.values import read_json, value, write_json
 
 TYPE_CHECKING = False
@@ -55,7 +55,7 @@ def process_state(pid: int) -> tuple[str, int]:
 def open_process(record: Record) -> int:
     """Return a pidfd of a container's first process, -1 when it has ended; never one of a later process."""
     try:
-        pidfd = os.pidfd_open(record.pid)
+        pidfd = pidfd_open(record.pid)
     except ProcessLookupError:
         return -1
     # Looked at once it is open: from then on the number cannot be given to another without our noticing.
@@ -72,7 +72,7 @@ def send_signal(record: Record, number: int) -> None:
     if pidfd < 0:
         return
     try:
-        _signal.pidfd_send_signal(pidfd, number)
+        pidfd_send_signal(pidfd, number)
     except ProcessLookupError:
         pass
     finally:

@@ -12,6 +12,7 @@ import os
 import select
 
 from orch_runtime.keeper import start_time
+from orch_runtime.kernel.descriptors import P_PIDFD
 from orch_runtime.supervisor.files import replace_file
 
 TYPE_CHECKING = False
@@ -98,7 +99,7 @@ class RunningCommand:
 
     def _on_end(self, _events: int) -> None:
         self._loop.forget(self._pidfd)
-        ended = os.waitid(os.P_PIDFD, self._pidfd, os.WEXITED)
+        ended = os.waitid(P_PIDFD, self._pidfd, os.WEXITED)
         assert ended is not None
         # What the command has written is in the pipe by now; a process it left behind may hold the pipe for ever.
         self._on_output(select.EPOLLIN)

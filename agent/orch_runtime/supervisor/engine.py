@@ -23,6 +23,7 @@ from orch_runtime.errors import (
     StartFailed,
     WrongState,
 )
+from orch_runtime.kernel.descriptors import pidfd_send_signal
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.estate import END_PREFIX
@@ -417,7 +418,7 @@ class Engine:
         for pid in targets:
             try:
                 if pid == container.pid and container.pidfd >= 0:
-                    _signal.pidfd_send_signal(container.pidfd, number)
+                    pidfd_send_signal(container.pidfd, number)
                 else:
                     os.kill(pid, number)
             except ProcessLookupError:

@@ -10,6 +10,7 @@ from orch_runtime import names
 from orch_runtime.child.container import START
 from orch_runtime.keeper import start_time
 from orch_runtime.kernel import process
+from orch_runtime.kernel.descriptors import pidfd_open
 from orch_runtime.supervisor.children import Child
 from orch_runtime.supervisor.container import Container, load_container
 from orch_runtime.supervisor.engine import Engine, unix_ms
@@ -90,7 +91,7 @@ def _restore_pidfd(engine: Engine, container: Container) -> int:
     if restored is not None:
         return restored[0]
     try:
-        pidfd = os.pidfd_open(container.pid)
+        pidfd = pidfd_open(container.pid)
     except ProcessLookupError:
         return -1
     if start_time(container.pid) == container.start_time:

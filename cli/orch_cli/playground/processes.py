@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import time
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 _POLL_S: Final = 0.01
+_SYS_PIDFD_SEND_SIGNAL: Final = 424
 
 
 @dataclass(frozen=True)
@@ -32,14 +34,14 @@ class ProcessId:
     def send(self, number: int) -> bool:
         """Sends a signal to this process or to none; says which."""
         try:
-            handle = os.pidfd_open(self.pid)
-        except ProcessLookupError:
+            handle = os.open(f"/proc/{self.pid}", os.O_RDONLY | os.O_DIRECTORY)
+        except (FileNotFoundError, ProcessLookupError):
             return False
         try:
             # Looked up after the handle was opened: the handle cannot mean a successor.
             if not self.is_alive():
                 return False
-            signal.pidfd_send_signal(handle, number)
+            _send_signal(handle, number)
         except ProcessLookupError:
             return False
         finally:
@@ -49,6 +51,13 @@ class ProcessId:
     def is_stopped(self) -> bool:
         """Whether it stands still, after SIGSTOP."""
         return _state(self.pid) == b"T"
+
+
+def _send_signal(proc_folder: int, number: int) -> None:
+    """Calls pidfd_send_signal(2) on an open /proc/PID. Some builds of Python lack `signal.pidfd_send_signal`."""
+    if ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_SEND_SIGNAL, proc_folder, number, None, 0) < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
 
 
 def identify(pid: int) -> ProcessId | None:

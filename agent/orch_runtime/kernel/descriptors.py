@@ -1,0 +1,63 @@
+"""Process and memory file descriptors, on every build of Python.
+
+A Python that was built against old system headers (conda-forge's, for example) lacks these functions although the
+kernel has them. The replacements here have the same results and raise the same subclasses of `OSError`.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import os
+
+from orch_runtime.kernel.calls import (
+    SYS_PIDFD_OPEN,
+    SYS_PIDFD_SEND_SIGNAL,
+    c_char_p,
+    c_int,
+    c_uint,
+    c_void_p,
+    function,
+    get_errno,
+    syscall,
+)
+
+#: The ID type for waitid(2), from include/uapi/linux/wait.h.
+P_PIDFD = 3
+_MFD_CLOEXEC = 1
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a close-on-exec descriptor that refers to a process.
+
+    Raises:
+        ProcessLookupError: the process does not exist.
+    """
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _checked(syscall(c_int, c_uint)(SYS_PIDFD_OPEN, pid, 0))
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process that a descriptor refers to.
+
+    Raises:
+        ProcessLookupError: the process has been reaped.
+    """
+    if hasattr(_signal, "pidfd_send_signal"):
+        _signal.pidfd_send_signal(pidfd, number)
+    else:
+        _checked(syscall(c_int, c_int, c_void_p, c_uint)(SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
+
+
+def memfd_create(name: str) -> int:
+    """Return a close-on-exec descriptor of a new, empty file in memory."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, _MFD_CLOEXEC)
+    return _checked(function("memfd_create", c_char_p, c_uint)(name.encode(), _MFD_CLOEXEC))
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = get_errno()
+        raise OSError(number, os.strerror(number))
+    return result
