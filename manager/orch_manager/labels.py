@@ -8,3 +8,5 @@ from typing import Final
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 #: On a secret or config whose name went to one with new content; kept while something uses it.
 SUPERSEDED_LABEL: Final = "orch.superseded-by"
+#: On a secret or config that `--prune` removes as soon as nothing uses it.
+PRUNED_LABEL: Final = "orch.pruned"

@@ -116,6 +116,7 @@ class ApplyStackRequest(_message.Message):
     PRUNE_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
+    IMAGES_TO_BUILD_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     prune: _builtins.bool
@@ -126,6 +127,10 @@ class ApplyStackRequest(_message.Message):
     """"always": run the image that the tag names now; "changed": only if the text changed; "never"."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
+    @_builtins.property
+    def images_to_build(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """PlanStack only: images that the deploy would build first. They count as new and are not looked up."""
+
     def __init__(
         self,
         *,
@@ -135,10 +140,11 @@ class ApplyStackRequest(_message.Message):
         prune: _builtins.bool = ...,
         if_version: _builtins.int = ...,
         resolve_image: _builtins.str = ...,
+        images_to_build: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "if_version", b"if_version", "prune", b"prune", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -236,11 +242,20 @@ class PlacementPlan(_message.Message):
     UNPLACED_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
     BY_NODE_FIELD_NUMBER: _builtins.int
+    REPLACED_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_START_FIRST_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     placed: _builtins.int
     unplaced: _builtins.int
     explanation: _builtins.str
     """Why the rest has no place: "insufficient memory on 2 nodes"."""
+    replaced: _builtins.int
+    """Existing tasks that the update replaces."""
+    stopped: _builtins.int
+    """Existing tasks that stop without a replacement."""
+    blocked_by_start_first: _builtins.bool
+    """A new task would fit if its old task stopped first."""
     @_builtins.property
     def by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
@@ -251,10 +266,13 @@ class PlacementPlan(_message.Message):
         unplaced: _builtins.int = ...,
         explanation: _builtins.str = ...,
         by_node: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        replaced: _builtins.int = ...,
+        stopped: _builtins.int = ...,
+        blocked_by_start_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_node", b"by_node", "explanation", b"explanation", "placed", b"placed", "service_name", b"service_name", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_by_start_first", b"blocked_by_start_first", "by_node", b"by_node", "explanation", b"explanation", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stopped", b"stopped", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -373,6 +373,9 @@ JOIN_CALLS: Final = _integer(
 # ---- deploys ---------------------------------------------------------------------------------------
 _G = "Deploys"
 DEPLOY_TIMEOUT_MS: Final = _integer(_G, "--timeout", 600_000, "ms", "default", "the progress deadline of an update")
+DEPLOY_PRUNE_WAIT_MS: Final = _integer(
+    _G, "wait for pruned objects", 30_000, "ms", "default", "then their removal continues in the background"
+)
 DEPLOY_RESTART_WAIT_MS: Final = _integer(
     _G, "wait for a restart", 10_000, "ms", "default", "with a longer restart delay, the first crash fails a deploy"
 )

@@ -672,6 +672,7 @@ class Service(_message.Message):
     GLOBAL_NODES_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Rises when the spec changes so that tasks must be replaced; tasks carry the one they were made from. A rollback takes the
@@ -689,6 +690,8 @@ class Service(_message.Message):
     """
     waits_since_unix_ms: _builtins.int
     """When that deploy was."""
+    highest_spec_version: _builtins.int
+    """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -718,10 +721,11 @@ class Service(_message.Message):
         global_nodes: _builtins.int | None = ...,
         waits_for: _builtins.str = ...,
         waits_since_unix_ms: _builtins.int = ...,
+        highest_spec_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015

@@ -62,7 +62,9 @@ def configure_deploy(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help=f"how long to wait, default {defaults.DEPLOY_TIMEOUT_MS // 60_000}m",
     )
-    parser.add_argument("--prune", action="store_true", help="remove services, secrets and configs that the file lacks")
+    parser.add_argument(
+        "--prune", action="store_true", help="remove services, networks, secrets and configs that the file lacks"
+    )
     parser.add_argument("--build", action="store_true", help="build images even when they are there")
     parser.add_argument(
         "--progress", choices=("auto", "tty", "plain", "json", "quiet"), default="auto", help="how progress is shown"
@@ -74,6 +76,7 @@ def configure_plan(parser: argparse.ArgumentParser) -> None:
     """Arguments of ``plan``."""
     _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
+    parser.add_argument("--build", action="store_true", help="as if deployed with --build")
     parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
 
 
@@ -261,6 +264,12 @@ async def _wait(
         _print_summary(outcome, name)
     if outcome.status != EXIT_OK:
         await _explain(stub, outcome, name, timeout_s)
+    elif arguments.prune:
+        from orch_cli.deploy.pruning import wait_removed
+
+        deadline = min(started + timeout_s, time.monotonic() + defaults.DEPLOY_PRUNE_WAIT_MS / 1000)
+        if left := await wait_removed(stub, answer.changes, deadline):
+            print(f"warning: still in use, and will be removed later: {', '.join(left)}", file=sys.stderr)
     return outcome.status
 
 
@@ -339,6 +348,16 @@ async def _print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> 
 # ---- plan --------------------------------------------------------------------------------------------
 
 
+async def _plan_request(stub: ControlAsyncStub, stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
+    request = _request(stack, arguments)
+    if stack.builds:
+        from orch_cli.deploy.build import needed_builds
+
+        builds = await needed_builds(stub, stack.builds, always=arguments.build)
+        request.images_to_build.extend(build.image for build in builds)
+    return request
+
+
 async def run_plan(arguments: argparse.Namespace) -> int:
     """Shows what would change: 0 nothing, 1 something, 255 an error."""
     from orch_cli.compose.report import ComposeError
@@ -350,8 +369,9 @@ async def run_plan(arguments: argparse.Namespace) -> int:
             from orch_rpc.errors import OrchError
 
             try:
+                request = await _plan_request(stub, stack, arguments)
                 with calling(f"plan the stack {stack.spec.name}"):
-                    answer = await stub.PlanStack(_request(stack, arguments), timeout=APPLY_TIMEOUT_S)
+                    answer = await stub.PlanStack(request, timeout=APPLY_TIMEOUT_S)
             except OrchError as error:
                 raise CliError(error.what, error.why, error.todo, status=EXIT_PLAN_ERROR) from error
     except ComposeError as error:

@@ -37,11 +37,7 @@ async def build_images(
         always: build even what is there.
         quiet: do not show progress.
     """
-    if always:
-        wanted = list(builds)
-    else:
-        there = await asyncio.gather(*(is_on_a_node(stub, build.image) for build in builds))
-        wanted = [build for build, present in zip(builds, there, strict=True) if build.always or not present]
+    wanted = await needed_builds(stub, builds, always=always)
     done: set[str] = set()
     for build in in_order(wanted):
         # Two services may name one image; it is built once, from the first.
@@ -50,6 +46,14 @@ async def build_images(
             image_id = await build_image(stub, host, build, quiet=quiet)
             # A node that cannot be reached now fetches it when a task needs it there.
             await deliver_image(stub, build.image, image_id=image_id, quiet=quiet)
+
+
+async def needed_builds(stub: ControlAsyncStub, builds: Sequence[Build], *, always: bool) -> list[Build]:
+    """Returns the builds that a deploy runs: all with ``always``, else those that are forced or that no node has."""
+    if always:
+        return list(builds)
+    there = await asyncio.gather(*(is_on_a_node(stub, build.image) for build in builds))
+    return [build for build, present in zip(builds, there, strict=True) if build.always or not present]
 
 
 def in_order(builds: Sequence[Build]) -> list[Build]:

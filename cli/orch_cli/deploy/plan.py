@@ -15,7 +15,7 @@ from orch_proto.control_pb2 import (
 from orch_proto.types_pb2 import ObjectKind
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import PlanStackResponse
+    from orch_proto.control_pb2 import PlacementPlan, PlanStackResponse
 
 _MARKS: Final = {
     CHANGE_KIND_CREATE: ("+", "create"),
@@ -41,9 +41,25 @@ def format_plan(name: str, answer: PlanStackResponse) -> list[str]:
     if not changes:
         lines.append(f"Nothing would change in stack {name}")
     for placement in answer.placements:
-        where = ", ".join(f"{node} {count}" for node, count in sorted(placement.by_node.items()))
-        line = f"  {placement.service_name}: {placement.placed} placed{f' ({where})' if where else ''}"
-        if placement.unplaced:
-            line += f", {placement.unplaced} without a place: {placement.explanation}"
-        lines.append(line)
+        lines.append(f"  {placement.service_name}: {_summary(placement)}")
+        if placement.blocked_by_start_first:
+            lines.append(
+                "    start-first needs room for an extra task: add room, or set update_config.order: stop-first"
+            )
     return lines
+
+
+def _summary(placement: PlacementPlan) -> str:
+    parts = [
+        f"{count} task{'s' * (count > 1)} to {verb}"
+        for verb, count in (("stop", placement.stopped), ("replace", placement.replaced))
+        if count
+    ]
+    if placement.placed:
+        where = ", ".join(f"{node} {count}" for node, count in sorted(placement.by_node.items()))
+        parts.append(f"{placement.placed} placed{f' ({where})' if where else ''}")
+    if placement.unplaced:
+        parts.append(f"{placement.unplaced} without a place: {placement.explanation}")
+    elif placement.explanation:
+        parts.append(placement.explanation)
+    return ", ".join(parts)

@@ -16,14 +16,16 @@ from orch_manager.control.network_drivers import refuse_taken_port
 from orch_manager.control.nodes import NodeRules, removal_refusal
 from orch_manager.control.policies import check_policies
 from orch_manager.control.queries import kind_of, label_of, name_of, resolve
-from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode, with_new_spec
+from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode
 from orch_manager.control.stacks.images import Pin, look_up
 from orch_manager.control.stacks.ports import check_ports
+from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
 from orch_manager.orchestrator.dependencies import begin_waiting
 from orch_manager.orchestrator.updating import TAKEN_BACK
+from orch_manager.references import missing_references, referenced_ids
 from orch_manager.registry_logins import login_for, refuse_login
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
@@ -216,9 +218,7 @@ class Objects:
         if present.update_status.state in TAKEN_BACK:
             why = "it has been rolled back already, and the version before is the one that it left"
             raise FailedPrecondition(what, why, "deploy the version that you want")
-        spec = copy_spec(present.previous_spec)
-        spec.mode.CopyFrom(present.spec.mode)
-        return spec
+        return rollback_spec(present)
 
     def _write_update(
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
@@ -266,10 +266,14 @@ class Objects:
         check_ports(transaction, spec, service.id, what)
         if not rollback:
             check_policies(transaction, spec, what)
+        elif missing := missing_references(transaction, spec.task):
+            why = f"its previous version uses what has since been removed: {', '.join(missing)}"
+            raise FailedPrecondition(what, why, "deploy the earlier stack file instead")
         _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}, service.id))
-        edited, replaces = with_new_spec(service, spec, self._clock.unix_ms())
-        if rollback and replaces and not is_job(service):
+        edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
+        if rollback and not is_job(service):
             edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+            edited.update_status.started_at_unix_ms = self._clock.unix_ms()
             edited.update_status.message = "rollback asked for"
             edited.waits_for = ""
         transaction.update(edited)
@@ -405,7 +409,11 @@ def _in_use(reader: Reader, item: StoreObject, *, force: bool) -> str:  # noqa: 
     if isinstance(item, Service):
         return ""
     if isinstance(item, (Network, Secret, Config)):
-        users = {service.spec.annotations.name for service in reader.all(Service) if item.id in _uses(service)}
+        users = {
+            service.spec.annotations.name
+            for service in reader.all(Service)
+            if item.id in referenced_ids(service.spec.task)
+        }
         if isinstance(item, Network):
             users |= {task.service_name for task in reader.all(Task) if item.id in states.networks_of(task)}
         return _used_by(users)
@@ -422,12 +430,3 @@ def _in_use(reader: Reader, item: StoreObject, *, force: bool) -> str:  # noqa: 
     if isinstance(item, Task):
         return "tasks are the manager's: scale or remove the service"
     return "it cannot be removed this way"
-
-
-def _uses(service: Service) -> set[str]:
-    container = service.spec.task.container
-    return {
-        *(attachment.target for attachment in service.spec.task.networks),
-        *(secret.secret_id for secret in container.secrets),
-        *(config.config_id for config in container.configs),
-    }

@@ -6,7 +6,9 @@ from __future__ import annotations
 from typing import Any
 
 from orch_manager import tasks as states
-from orch_manager.labels import SUPERSEDED_LABEL
+from orch_manager.labels import PRUNED_LABEL, SUPERSEDED_LABEL
+from orch_manager.orchestrator.updating import UNFINISHED
+from orch_manager.references import referenced_ids
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
@@ -18,7 +20,7 @@ class Removal:
 
     def __init__(self) -> None:
         self._dirty = False
-        #: True while a replaced secret or config waits for its last user to go.
+        #: True while a replaced or pruned secret or config waits for its last user to go.
         self._superseded = False
         #: True while a network that is to go waits for the last task in it.
         self._emptying = False
@@ -34,8 +36,8 @@ class Removal:
             self._dirty = self._dirty or new.pending_delete
         elif new is None and kind in (Task, Service):
             self._dirty = True
-        elif isinstance(new, (Secret, Config)):
-            self._superseded = self._superseded or SUPERSEDED_LABEL in new.spec.annotations.labels
+        elif isinstance(new, (Secret, Config)) and _is_obsolete(new):
+            self._superseded = self._dirty = True
         waits = self._superseded or self._emptying
         if waits and (isinstance(new, Service) or (isinstance(new, Task) and states.has_ended(new))):
             self._dirty = True
@@ -68,7 +70,7 @@ class Removal:
         self._emptying = False
         if not parting:
             return
-        users = _networks_in_use(workspace).union(*map(states.networks_of, workspace.all(Task)))
+        users = _ids_in_use(workspace)
         for network in parting:
             if network.id in users:
                 self._emptying = True
@@ -78,16 +80,18 @@ class Removal:
                 self._dirty = True
 
     def _drop_superseded(self, workspace: Workspace) -> None:
-        """Deletes replaced secrets and configs that no task and no specification, present or previous, names."""
+        """Deletes unused replaced and pruned secrets and configs. Replaced ones stay for a manual rollback."""
         left = False
         for kind in (Secret, Config):
             items: list[Any] = workspace.all(kind)
-            old = [item for item in items if SUPERSEDED_LABEL in item.spec.annotations.labels]
+            old = [item for item in items if _is_obsolete(item)]
             if not old:
                 continue
-            users = _contents_in_use(workspace)
+            users = _ids_in_use(workspace)
+            previous = set().union(*(referenced_ids(each.previous_spec.task) for each in workspace.all(Service)))
             for item in old:
-                if item.id in users or not workspace.may_touch(kind, item.id):
+                for_rollback = item.id in previous and PRUNED_LABEL not in item.spec.annotations.labels
+                if item.id in users or for_rollback or not workspace.may_touch(kind, item.id):
                     left = True
                 else:
                     workspace.delete(kind, item.id)
@@ -114,15 +118,17 @@ class Removal:
             workspace.delete(Stack, stack.id)
 
 
-def _contents_in_use(workspace: Workspace) -> set[str]:
-    """Ids of the secrets and configs that something may still need."""
-    containers = [service.spec.task.container for service in workspace.all(Service)]
-    containers += [service.previous_spec.task.container for service in workspace.all(Service)]
-    containers += [task.spec.container for task in workspace.all(Task) if not states.has_ended(task)]
-    return {
-        *(secret.secret_id for container in containers for secret in container.secrets),
-        *(config.config_id for container in containers for config in container.configs),
-    }
+def _is_obsolete(item: Secret | Config) -> bool:
+    return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
+
+
+def _ids_in_use(workspace: Workspace) -> set[str]:
+    """Ids of the networks, secrets and configs that a task, a service or the rollback of an unfinished update needs."""
+    services = workspace.all(Service)
+    tasks = [task for task in workspace.all(Task) if not states.has_ended(task)]
+    specs = [service.spec.task for service in services] + [task.spec for task in tasks]
+    specs += [service.previous_spec.task for service in services if service.update_status.state in UNFINISHED]
+    return set().union(*map(referenced_ids, specs), *map(states.networks_of, tasks))
 
 
 def _networks_in_use(workspace: Workspace) -> set[str]:

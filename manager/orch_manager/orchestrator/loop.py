@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from orch_manager import tasks as states
 from orch_manager.orchestrator import dependencies, jobs, slots, updating
-from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, Situation
+from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, SetPlacement, Situation
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
@@ -155,6 +155,10 @@ class Orchestrator:
                 _create(workspace, service, action)
             elif isinstance(action, SetLimits):
                 _set_limits(workspace, service, action)
+            elif isinstance(action, SetPlacement):
+                task = workspace.edit(action.task)
+                task.spec.placement.CopyFrom(service.spec.task.placement)
+                workspace.put(task)
             else:
                 _set_desired(workspace, action)
         return True

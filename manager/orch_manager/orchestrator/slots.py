@@ -16,9 +16,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from orch_manager import tasks as states
 from orch_manager.scheduler.constraints import first_broken
+from orch_manager.scheduler.filters import Demand, meets_placement
 from orch_manager.scheduler.volumes import stays_with_volumes
 from orch_proto import defaults, restart
 from orch_proto.modes import Slot, concurrent_tasks, is_global, slot_of
@@ -54,7 +56,14 @@ class SetLimits:
     task: Task
 
 
-Action = Create | SetDesired | SetLimits
+@dataclass(frozen=True, slots=True)
+class SetPlacement:
+    """Give the service's new placement to a task whose node already meets it."""
+
+    task: Task
+
+
+Action = Create | SetDesired | SetLimits | SetPlacement
 
 
 @dataclass(slots=True)
@@ -108,11 +117,27 @@ class Slots:
         """True when a task does not stand for the version in force."""
         if task.spec_version != self.version or states.refused_limits(task):
             return True
+        return task.id in self.misplaced
+
+    @cached_property
+    def misplaced(self) -> set[str]:
+        """Ids of the live tasks that a changed placement moves: their node does not meet it, or has too many."""
         placement = self.spec.task.placement
-        if task.spec.placement == placement:
-            return False
-        node = self.situation.nodes.get(task.node_id)
-        return node is None or bool(first_broken(tuple(placement.constraints), node))
+        live = [task for tasks in self.live.values() for task in tasks]
+        changed = [task for task in live if task.spec.placement != placement]
+        if not changed:
+            return set()
+        demand = Demand.of(Task(spec=self.spec.task))
+        staying = Counter(task.node_id for task in live if task.spec.placement == placement)
+        moving = set()
+        for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
+            node = self.situation.nodes.get(task.node_id)
+            is_full = 0 < placement.max_replicas_per_node <= staying[task.node_id]
+            if node is None or is_full or not meets_placement(demand, node):
+                moving.add(task.id)
+            else:
+                staying[task.node_id] += 1
+        return moving
 
     def takes_new(self, slot: Slot) -> bool:
         """False for a node that is paused, say: the global service's task there stays as it is."""

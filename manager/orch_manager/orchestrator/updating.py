@@ -7,10 +7,11 @@ does not run in time has failed.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from orch_manager import tasks as states
-from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, Situation, Slots
+from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, SetPlacement, Situation, Slots
 from orch_proto import defaults
 from orch_proto.modes import Slot
 from orch_proto.objects_pb2 import Task
@@ -19,6 +20,7 @@ from orch_proto.updates import monitor_ms
 
 ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
+UNFINISHED = (*ROLLING, *PAUSED)
 TAKEN_BACK = (
     UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
@@ -85,17 +87,20 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
     situation = slots.situation
     started_ms = situation.service.update_status.started_at_unix_ms
     progress = _Progress([], [], [], [], [], 0)
+    placement = slots.spec.task.placement
     last_up = 0
     for slot, tasks in sorted(slots.all.items()):
         live = slots.live.get(slot, [])
-        fresh = [task for task in tasks if task.spec_version == situation.service.spec_version]
+        fresh = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
         current = [task for task in live if not slots.is_outdated(task)]
         running = [
             task for task in current if task.status.state == states.RUNNING and task.desired_state == states.RUNNING
         ]
         overdue = False
         if not running and fresh and current:
-            first_ms = max(started_ms, min(task.meta.created_at_unix_ms or situation.now_ms for task in fresh))
+            # After a rollback, the slot's history holds tasks of this version from before the update.
+            created_ms = [task.meta.created_at_unix_ms or situation.now_ms for task in fresh]
+            first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
             due_ms = first_ms + _deadline_ms(config)
             overdue = situation.now_ms >= due_ms
             if not overdue:
@@ -141,13 +146,51 @@ def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
             return Decisions(), change
     elif status.state in PAUSED:
         return Decisions(), None
-    parallelism = config.parallelism if config.HasField("parallelism") else defaults.UPDATE_PARALLELISM
-    free = len(progress.outdated) if parallelism == 0 else max(0, int(parallelism) - len(progress.in_flight))
-    running = {slot for slot in progress.outdated if any(t.status.state == states.RUNNING for t in slots.live[slot])}
-    # What does not run anyway loses nothing by being first.
-    for slot in sorted(progress.outdated, key=lambda each: (each in running, each))[:free]:
+    decisions.actions += [
+        SetPlacement(task)
+        for live in slots.live.values()
+        for task in live
+        if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
+    ]
+    if not starts_first(config, situation.tasks):
+        _stop_blocking_tasks(slots, progress.in_flight, decisions)
+    batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
+    for slot in in_update_order(slots, progress.outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
     return decisions, None
+
+
+def _stop_blocking_tasks(slots: Slots, in_flight: Iterable[Slot], decisions: Decisions) -> None:
+    """Frees a start-first update that found no room and was then changed to stop-first."""
+    for live in (slots.live[slot] for slot in in_flight):
+        if any(task.status.state == states.PENDING and not slots.is_outdated(task) for task in live):
+            reason = "makes room for its replacement"
+            decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)]
+
+
+def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
+    """Returns how many of the outdated slots may begin their update now."""
+    parallelism = config.parallelism if config.HasField("parallelism") else defaults.UPDATE_PARALLELISM
+    return min(outdated, max(0, parallelism - in_flight)) if parallelism else outdated
+
+
+def in_update_order(slots: Slots, outdated: Iterable[Slot]) -> list[Slot]:
+    """Sorts slots for an update. Those without a running task have nothing to lose and come first."""
+    return sorted(outdated, key=lambda slot: (_any_running(slots.live[slot]), slot))
+
+
+def starts_first(config: UpdateConfig, old: Iterable[Task]) -> bool:
+    """Whether the old tasks of a slot keep running until their replacement runs."""
+    return config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and _any_running(old)
+
+
+def needs_replacement(slots: Slots, task: Task) -> bool:
+    """Whether the update replaces a live task, instead of keeping it or changing its limits in place."""
+    return slots.is_outdated(task) and not _takes_limits(slots, task)
+
+
+def _any_running(tasks: Iterable[Task]) -> bool:
+    return any(task.status.state == states.RUNNING for task in tasks)
 
 
 def _takes_limits(slots: Slots, task: Task) -> bool:
@@ -155,6 +198,7 @@ def _takes_limits(slots: Slots, task: Task) -> bool:
     service = slots.situation.service
     return (
         task.status.state == states.RUNNING == task.desired_state
+        and task.id not in slots.misplaced
         and service.HasField("previous_spec")
         and task.spec_version == service.previous_spec_version
         and states.only_limits_differ(service.previous_spec, service.spec)
@@ -168,9 +212,7 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
         return
     refused = next((why for task in old if (why := states.refused_limits(task))), "")
     reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
-    if config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and any(
-        task.status.state == states.RUNNING for task in old
-    ):
+    if starts_first(config, old):
         decisions.actions.append(Create(slot, reason))
         return
     decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in old]

@@ -11,7 +11,7 @@ from orch_manager import tasks as states
 from orch_manager.scheduler.constraints import first_broken, normal_architecture
 from orch_manager.scheduler.nodes import NodeInfo, host_ports
 from orch_proto import network_needs, privileges
-from orch_proto.objects_pb2 import Task
+from orch_proto.objects_pb2 import Node, Task
 from orch_proto.published_ports import HostPort, ports_clash
 
 
@@ -142,6 +142,12 @@ def refusal(demand: Demand, info: NodeInfo) -> tuple[str, str]:
         if reason:
             return name, reason
     return "", ""
+
+
+def meets_placement(demand: Demand, node: Node) -> bool:
+    """Whether a node meets the constraints and platforms of a demand, whatever runs on it."""
+    info = NodeInfo(node)
+    return not (_constraints(demand, info) or _platform(demand, info))
 
 
 def refusal_after_placing(demand: Demand, info: NodeInfo) -> str:

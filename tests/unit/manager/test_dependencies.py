@@ -7,7 +7,8 @@ from collections.abc import Iterable
 import pytest
 
 from orch_manager import tasks as states
-from orch_manager.control.stacks.deploy import in_order, with_new_spec
+from orch_manager.control.stacks.deploy import in_order
+from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.orchestrator import slots, updating
 from orch_manager.orchestrator.dependencies import awaited, begin_waiting, restarts_with
 from orch_manager.orchestrator.slots import Create, Situation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_manager import tasks as states
 from orch_manager.control.stacks.changes import field_changes
-from orch_manager.control.stacks.deploy import with_new_spec
+from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.orchestrator import updating
 from orch_manager.orchestrator.slots import Action, Create, SetDesired, SetLimits, Situation
 from orch_proto.objects_pb2 import Node, Service, Task

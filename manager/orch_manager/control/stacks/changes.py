@@ -13,7 +13,7 @@ from orch_proto.control_pb2 import FieldChange
 #: Fields of a service that tasks are made from; placement alone keeps tasks whose node still fits, and
 #: limits alone are changed in place.
 _TASK_FIELDS: Final = ("task.", "endpoint.ports", "endpoint.mode")
-_NO_RESTART: Final = ("task.placement", "task.resources.limits")
+_NO_RESTART: Final = ("task.placement", "task.resources.limits", "task.disconnect_grace_ms")
 #: Values that must not be shown: an environment often holds passwords.
 _HIDDEN: Final = ("task.container.env", "data")
 _LONGEST_VALUE: Final = 200
@@ -55,6 +55,9 @@ def _differences(prefix: str, old: Message, new: Message) -> Iterator[tuple[str,
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
             if old.HasField(field.name) or new.HasField(field.name):
                 yield from _differences(f"{path}.", before, after)
+        elif field.has_presence and old.HasField(field.name) != new.HasField(field.name):
+            # Unset means the default, which need not be zero.
+            yield (path, _word(field, before), "") if old.HasField(field.name) else (path, "", _word(field, after))
         elif before != after:
             yield path, _word(field, before), _word(field, after)
 
@@ -76,7 +79,7 @@ def _map_differences(path: str, old: dict[str, Any], new: dict[str, Any]) -> Ite
 
 
 def _list_differences(path: str, old: list[Any], new: list[Any]) -> Iterator[tuple[str, object, object]]:
-    if path.endswith(".env"):
+    if path.endswith(".env") and _pairs(old) != _pairs(new):
         yield from _map_differences(path, _pairs(old), _pairs(new))
         return
     for index in range(max(len(old), len(new))):

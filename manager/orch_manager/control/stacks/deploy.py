@@ -15,12 +15,17 @@ from orch_manager.allocator.addresses import NoAddress
 from orch_manager.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.clock import IdSource
 from orch_manager.control.policies import check_policies
+from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
+from orch_manager.control.stacks.dry_run import situation_of
 from orch_manager.control.stacks.images import Pin
 from orch_manager.control.stacks.ports import check_ports
+from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.labels import SUPERSEDED_LABEL
 from orch_manager.orchestrator import jobs
 from orch_manager.orchestrator.dependencies import begin_waiting, restarts_with
+from orch_manager.orchestrator.slots import Slots
+from orch_manager.orchestrator.updating import PAUSED
 from orch_manager.registry_logins import refuse_login
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
@@ -29,16 +34,10 @@ from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, O
 from orch_proto.modes import is_job
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
-from orch_proto.types_pb2 import UpdateState, UpdateStatus
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
 
 #: Longest source text kept with a version.
 _SOURCE_CHARACTERS: Final = 64 * 1024
-#: What becomes of a paused update that goes on.
-_PAUSED: Final = {
-    UpdateState.UPDATE_STATE_PAUSED: UpdateState.UPDATE_STATE_UPDATING,
-    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
-}
 
 
 @dataclass(slots=True)
@@ -196,10 +195,7 @@ class Deployer:
 
     def _network(self, spec: NetworkSpec) -> None:
         present: Network | None = self._own(Network, spec.annotations.name)
-        if present is None or present.pending_delete:
-            if present is not None:
-                why = f"network {spec.annotations.name} is being removed"
-                raise FailedPrecondition(self._what, why, "repeat in a moment")
+        if present is None:
             try:
                 self._subnets.take(spec)
             except NoAddress as error:
@@ -219,9 +215,11 @@ class Deployer:
                 f"network {spec.annotations.name} stays as it is: {', '.join(fixed)} of a network cannot change; "
                 "remove the stack first to have it made anew"
             )
-        elif differing:
+            spec, differing = present.spec, []
+        if differing or present.pending_delete:
             edited = copy_of(present)
             edited.spec.CopyFrom(spec)
+            edited.pending_delete = False  # it may have been pruned by a deploy that then failed
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, differing)
             return
@@ -247,7 +245,7 @@ class Deployer:
         known[name] = fresh.id
         if present is not None:
             superseded = copy_of(present)
-            superseded.spec.annotations.name = f"{name[:54]}.{present.id[:8]}"
+            superseded.spec.annotations.name = pruning.superseded_name(name, present.id)
             superseded.spec.annotations.labels[SUPERSEDED_LABEL] = fresh.id
             self._result.updates.append(superseded)
         self._result.creates.append(fresh)
@@ -300,8 +298,8 @@ class Deployer:
                 path="job run", old_value=str(present.spec_version), new_value=str(edited.spec_version)
             )
             self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
-        elif present.spec == spec and present.update_status.state in _PAUSED:
-            edited, change = _with_update_resumed(present, self._now_ms)
+        elif present.spec == spec and present.update_status.state in PAUSED:
+            edited, change = with_update_resumed(present, self._now_ms)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
         elif present.spec == spec:
@@ -312,13 +310,22 @@ class Deployer:
                 self._resumed.append(anew)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, present)
         else:
-            edited, replaces = with_new_spec(present, spec, self._now_ms)
-            self._result.updates.append(edited)
-            replaces = is_job(present) or (replaces and not states.only_limits_differ(present.spec, spec))
-            if replaces:
-                self._replaced.add(name)
-            kind = ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE
-            self._result.note(kind, edited, field_changes(present.spec, spec))
+            self._change_service(present, spec)
+
+    def _change_service(self, present: Service, spec: ServiceSpec) -> None:
+        edited, _ = with_new_spec(present, spec, self._now_ms)
+        self._result.updates.append(edited)
+        fields = field_changes(present.spec, spec)
+        in_place = edited.spec_version == present.spec_version or states.only_limits_differ(present.spec, spec)
+        replaces = is_job(present) or not in_place
+        placement = [change for change in fields if change.path.startswith("task.placement")]
+        if placement and Slots(situation_of(self._reader, edited, self._now_ms)).misplaced:
+            replaces = True
+            for change in placement:
+                change.restarts_tasks = True
+        if replaces:
+            self._replaced.add(spec.annotations.name)
+        self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
 
     def _is_idle_job(self, service: Service) -> bool:
         return is_job(service) and not jobs.is_under_way(service, self._reader.find(Task, service_id=service.id))
@@ -400,16 +407,22 @@ class Deployer:
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited)
         if self._request.prune:
-            self._prune_networks()
+            self._prune(self._stack.id)
 
-    def _prune_networks(self) -> None:
-        assert self._stack is not None
-        for network in self._reader.find(Network, stack_id=self._stack.id):
-            if network.id not in self._networks.values() and not network.pending_delete:
-                edited = copy_of(network)
-                edited.pending_delete = True
-                self._result.updates.append(edited)
-                self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited)
+    def _prune(self, stack_id: str) -> None:
+        users = pruning.outside_users(self._reader, stack_id)
+        marked: list[Network | Secret | Config] = [
+            *pruning.marked_networks(self._reader, stack_id, self._networks),
+            *pruning.marked_contents(self._reader.find(Secret, stack_id=stack_id), self._secrets),
+            *pruning.marked_contents(self._reader.find(Config, stack_id=stack_id), self._configs),
+        ]
+        for item in marked:
+            if item.id in users:
+                what = f"{SCHEMA[type(item)].label} {item.spec.annotations.name}"
+                self._result.warnings.append(f"{what} is not removed: service {users[item.id]} uses it")
+            else:
+                self._result.updates.append(item)
+                self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)
 
 
 def in_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
@@ -450,51 +463,6 @@ def refuse_other_mode(service: Service, spec: ServiceSpec, what: str) -> None:
             f"service {name} is {modes[0]} and cannot become {modes[1]}",
             f"give the new one another name, or remove this one first: orch service rm {name}",
         )
-
-
-def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Service, bool]:
-    """A copy of a service with another specification, and whether its tasks are replaced: then an update begins."""
-    if is_job(service):
-        return jobs.with_new_run(service, spec, now_ms), True
-    edited = copy_of(service)
-    replaces = states.needs_new_tasks(service.spec, spec)
-    going_back = False
-    if replaces:
-        going_back = service.HasField("previous_spec") and not states.needs_new_tasks(service.previous_spec, spec)
-        newest = max(service.spec_version, service.previous_spec_version)
-        # Going back takes the old number up again: slots that still run it stay.
-        edited.spec_version = service.previous_spec_version if going_back else newest + 1
-        # A version that still waits for other services has never run: the one before it stays the previous one.
-        if going_back or not service.waits_for or not service.HasField("previous_spec"):
-            edited.previous_spec.CopyFrom(service.spec)
-            edited.previous_spec_version = service.spec_version
-        edited.update_status.CopyFrom(
-            UpdateStatus(
-                state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
-            )
-        )
-    edited.spec.CopyFrom(spec)
-    edited.ClearField("global_nodes")  # to be counted anew: constraints may be others
-    if going_back and service.waits_for:
-        edited.waits_for = ""  # the version that runs is the one that is wanted
-    elif (replaces and not states.only_limits_differ(service.spec, spec)) or service.waits_for:
-        begin_waiting(edited, now_ms)
-    return edited, replaces
-
-
-def _with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldChange]:
-    """A copy of a service whose paused update goes on: who deploys the same again wants it tried again.
-
-    Failures before now count no more (`docker service update` resumes in the same way).
-    """
-    edited = copy_of(service)
-    old = UpdateState.Name(service.update_status.state).removeprefix("UPDATE_STATE_").lower()
-    edited.update_status.CopyFrom(
-        UpdateStatus(
-            state=_PAUSED[service.update_status.state], started_at_unix_ms=now_ms, message="the paused update goes on"
-        )
-    )
-    return edited, FieldChange(path="update", old_value=old, new_value="resumed")
 
 
 def _amount(label: str, value: int) -> str:

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Sequence
+import asyncio
+from collections.abc import Sequence
 
-from orch_manager import tasks as states
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.stacks.deploy import Deployer, Deployment
+from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
 from orch_manager.control.stacks.ports import new_ports, refuse_taken
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
-from orch_manager.orchestrator.slots import nodes_for, wanted_replicas
 from orch_manager.registry_logins import login_for
-from orch_manager.scheduler.nodes import NodeSet
-from orch_manager.scheduler.placing import place
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
@@ -30,8 +27,7 @@ from orch_proto.control_pb2 import (
     RemoveStackRequest,
     RemoveStackResponse,
 )
-from orch_proto.modes import Slot, is_global, slot_of
-from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc import logs
 from orch_rpc.errors import InvalidArgument, NotFound
@@ -93,14 +89,14 @@ class Stacks:
             OrchError: as `apply`.
         """
         what = f"cannot plan stack {request.spec.name}"
-        facts = await self._prepare(request, what)
+        facts = await self._prepare(request, what, unbuilt=request.images_to_build)
         with told_as(what):
             await self._store.read_barrier()
         deployment = self._work_out(self._store, request, facts)
         stack = next(iter(self._store.find(Stack, name=request.spec.name)), None)
         return PlanStackResponse(
             changes=deployment.changes,
-            placements=self._dry_run(deployment),
+            placements=await self._dry_run(deployment),
             warnings=[*facts.warnings, *deployment.warnings],
             base_version=stack.current.number if stack is not None else 0,
         )
@@ -144,7 +140,7 @@ class Stacks:
 
     # ---- what both do --------------------------------------------------------------------------------
 
-    async def _prepare(self, request: ApplyStackRequest, what: str) -> ImageFacts:
+    async def _prepare(self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = ()) -> ImageFacts:
         """Validates the stack by itself, tries it out against the present state, asks nodes for images and ports."""
         problems = list(validation.stack(request.spec))
         if problems:
@@ -153,6 +149,7 @@ class Stacks:
             raise InvalidArgument(what, f"resolve_image is '{request.resolve_image}'", "use always, changed or never")
         running = self._running_pins(request)
         kept = running if request.resolve_image in ("changed", "never") else {}
+        kept = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **kept}
         # Refusals that need no image come before a node is asked.
         self._work_out(self._store, request, ImageFacts(pins=dict(kept)))
         containers = [service.task.container for service in request.spec.services]
@@ -186,52 +183,9 @@ class Stacks:
         now_ms = self._clock.unix_ms()
         return Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).work_out()
 
-    def _dry_run(self, deployment: Deployment) -> list[PlacementPlan]:
-        """Places the tasks that would be new on the nodes as they are, less the tasks that would go."""
-        now_ms = self._clock.unix_ms()
-        changed = [item for item in [*deployment.creates, *deployment.updates] if isinstance(item, Service)]
-        replaced = {
-            service.id
-            for service in changed
-            if (present := self._store.get(Service, service.id)) is not None
-            and (present.spec_version != service.spec_version or service.pending_delete)
-        }
-        nodes = NodeSet()
-        for node in self._store.all(Node):
-            nodes.put_node(node)
-        for task in self._store.all(Task):
-            if task.service_id not in replaced:
-                nodes.put_task(task, now_ms)
-        plans = []
-        for service in changed:
-            if service.pending_delete:
-                continue
-            tasks = [] if service.id in replaced else self._store.find(Task, service_id=service.id)
-            kept = {slot_of(task) for task in tasks if states.is_wanted(task)}
-            plans.append(_place(service, kept, nodes, now_ms))
-        return plans
-
-
-def _place(service: Service, kept: Collection[Slot], nodes: NodeSet, now_ms: int) -> PlacementPlan:
-    """Places what the service would have besides the tasks of the slots that are kept."""
-    free = [slot for slot in range(1, wanted_replicas(service) + 1) if slot not in kept]
-    slots: Sequence[Slot] = free[: max(0, wanted_replicas(service) - len(kept))]
-    if is_global(service):
-        every = {info.node.id: info.node for info in nodes.infos.values()}
-        slots = [node_id for node_id in nodes_for(service, every) if node_id not in kept]
-    wanted = [states.new_task(service, slot, task_id=f"plan-{slot}", now_ms=now_ms, term=0) for slot in slots]
-    for number, task in enumerate(wanted):
-        task.id = f"{service.id}-{number}"
-        task.endpoint.ports.extend(service.spec.endpoint.ports)
-    placements = place(wanted, nodes, now_ms).placements
-    by_node = Counter(
-        nodes.infos[each.node_id].node.description.hostname or each.node_id for each in placements if each.node_id
-    )
-    reasons = [each.reason for each in placements if not each.node_id]
-    return PlacementPlan(
-        service_name=service.spec.annotations.name,
-        placed=sum(by_node.values()),
-        unplaced=len(reasons),
-        explanation=reasons[0] if reasons else "",
-        by_node=dict(by_node),
-    )
+    async def _dry_run(self, deployment: Deployment) -> list[PlacementPlan]:
+        services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
+        run = DryRun(self._store, [*deployment.creates, *deployment.updates], services, self._clock.unix_ms())
+        for _ in run.steps():
+            await asyncio.sleep(0)
+        return run.plans()

@@ -1,0 +1,173 @@
+"""Predicts where the tasks of a deploy will run, with the orchestrator's decisions and the scheduler's placement.
+
+It assumes that every task starts once it has a node.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+
+from orch_manager import tasks as states
+from orch_manager.orchestrator import jobs, slots, updating
+from orch_manager.orchestrator.slots import Create, SetDesired, Situation, Slots
+from orch_manager.scheduler.filters import Demand, explain, refusal
+from orch_manager.scheduler.nodes import NodeSet
+from orch_manager.scheduler.placing import Placement, place
+from orch_manager.store.schema import StoreObject, copy_of
+from orch_manager.store.tables import Reader
+from orch_proto import network_needs
+from orch_proto.control_pb2 import PlacementPlan
+from orch_proto.modes import Slot, is_job, slot_of
+from orch_proto.objects_pb2 import Network, Node, Service, Task
+
+
+def situation_of(reader: Reader, service: Service, now_ms: int) -> Situation:
+    """Returns what the orchestrator will see of a service once its dependencies are ready."""
+    ready = copy_of(service)
+    ready.waits_for = ""
+    nodes = {node.id: node for node in reader.all(Node)}
+    return Situation(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
+
+
+class _Rollout:
+    """The tasks that one service has yet to create and replace."""
+
+    def __init__(self, situation: Situation, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
+        self._situation = situation
+        self._nodes = nodes
+        self._networks = networks
+        self._config = updating.config_in_force(situation)
+        self._plan = PlacementPlan(service_name=situation.service.spec.annotations.name)
+        self._slots = Slots(situation)
+        actions = (jobs.decide if is_job(situation.service) else slots.decide)(situation).actions
+        stopped = {
+            action.task.id
+            for action in actions
+            if isinstance(action, SetDesired) and action.desired_state > states.RUNNING
+        }
+        for task_id in stopped:
+            nodes.drop_task(task_id)
+        #: Tasks that need a node, by slot.
+        self._pending = {action.slot: self._new_task(action.slot) for action in actions if isinstance(action, Create)}
+        #: Tasks that the update replaces, by slot.
+        self._old: dict[Slot, list[Task]] = {}
+        outdated = []
+        for slot, live in self._slots.live.items():
+            left = [task for task in live if task.id not in stopped]
+            self._plan.stopped += not left and slot not in self._pending
+            self._old[slot] = [task for task in left if updating.needs_replacement(self._slots, task)]
+            current = [task for task in left if task not in self._old[slot]]
+            if current and current[0].status.state < states.ASSIGNED:
+                self._pending[slot] = self._new_task(slot)
+                if not updating.starts_first(self._config, left):
+                    self._stop_old(slot)
+            elif left and not current and slot not in self._pending and self._slots.takes_new(slot):
+                outdated.append(slot)
+        self._queue = deque(updating.in_update_order(self._slots, outdated))
+        self._plan.replaced = len(outdated)
+
+    def _new_task(self, slot: Slot) -> Task:
+        """A task with those of the allocator's additions that the scheduler reads."""
+        service = self._situation.service
+        task = states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=self._situation.now_ms, term=0)
+        task.endpoint.ports.extend(service.spec.endpoint.ports)
+        for attachment in task.spec.networks:
+            if network := self._networks.get(attachment.target):
+                task.networks.add(network_id=network.id, needs=network_needs.needs_of(network.spec))
+        return task
+
+    def _stop_old(self, slot: Slot) -> None:
+        for task in self._old.pop(slot, ()):
+            self._nodes.drop_task(task.id)
+
+    def start_batch(self) -> list[Task]:
+        """Starts the next batch of the update. Returns all tasks that need a node."""
+        batch = updating.batch_size(self._config, outdated=len(self._queue), in_flight=len(self._pending))
+        for _ in range(batch):
+            slot = self._queue.popleft()
+            if not updating.starts_first(self._config, self._old[slot]):
+                self._stop_old(slot)
+            self._pending[slot] = self._new_task(slot)
+        self._plan.explanation = ""
+        return list(self._pending.values())
+
+    def record(self, placement: Placement) -> None:
+        """Takes the scheduler's decision on one of those tasks."""
+        if not placement.node_id:
+            self._plan.explanation = self._plan.explanation or placement.reason
+            return
+        node = self._nodes.infos[placement.node_id].node
+        self._plan.by_node[node.description.hostname or node.id] += 1
+        self._plan.placed += 1
+        del self._pending[slot_of(placement.task)]
+        self._stop_old(slot_of(placement.task))
+
+    def result(self) -> PlacementPlan:
+        """Returns the plan of the service. Slots behind a stalled batch count as unplaced."""
+        self._plan.unplaced = len(self._pending) + len(self._queue)
+        if self._slots.nodes == []:
+            demand = Demand.of(self._new_task(1))
+            self._plan.explanation = explain(Counter(refusal(demand, info)[1] for info in self._nodes.infos.values()))
+        self._plan.blocked_by_start_first = any(map(self._fits_without_old, self._pending))
+        return self._plan
+
+    def _fits_without_old(self, slot: Slot) -> bool:
+        for old in self._old.get(slot, ()):
+            if info := self._nodes.infos.get(old.node_id):
+                self._nodes.drop_task(old.id)
+                _, reason = refusal(Demand.of(self._pending[slot]), info)
+                self._nodes.put_task(old, self._situation.now_ms)
+                if not reason:
+                    return True
+        return False
+
+
+class DryRun:
+    """One simulated deploy. Only the constructor reads the store.
+
+    Args:
+        reader: the state before the deploy.
+        written: the objects that the deploy creates or updates.
+        service_ids: the services to simulate, changed or not, in the order of the deploy.
+        now_ms: Unix time.
+    """
+
+    def __init__(self, reader: Reader, written: Sequence[StoreObject], service_ids: Sequence[str], now_ms: int) -> None:
+        self._now_ms = now_ms
+        self._nodes = nodes = NodeSet()
+        for node in reader.all(Node):
+            nodes.put_node(node)
+        services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
+        networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
+        for task in reader.all(Task):
+            if states.is_wanted(task) or states.has_ended(task):  # a task that is stopping is about to free its room
+                nodes.put_task(task, now_ms)
+        self._rollouts: dict[str, _Rollout] = {}
+        for service in (services[each] for each in service_ids):
+            situation = situation_of(reader, service, now_ms)
+            if service.pending_delete:
+                for task in situation.tasks:
+                    nodes.drop_task(task.id)
+            else:
+                self._rollouts[service.id] = _Rollout(situation, nodes, networks)
+
+    def steps(self) -> Iterator[None]:
+        """Runs the simulation, and yields after each batch so that the caller can keep its event loop responsive."""
+        active = list(self._rollouts)
+        while True:
+            pending = [task for service_id in active for task in self._rollouts[service_id].start_batch()]
+            placements = place(pending, self._nodes, self._now_ms).placements
+            for placement in placements:
+                self._rollouts[placement.task.service_id].record(placement)
+            moving = {placement.task.service_id for placement in placements if placement.node_id}
+            if not moving and len(active) == len(self._rollouts):
+                return
+            # Stalled services get another turn when the others are done, which may have freed room.
+            active = [service_id for service_id in active if service_id in moving] or list(self._rollouts)
+            yield
+
+    def plans(self) -> list[PlacementPlan]:
+        """Returns the outcome of `steps` for each service whose tasks change or lack a node."""
+        plans = [rollout.result() for rollout in self._rollouts.values()]
+        return [plan for plan in plans if plan.placed or plan.stopped or plan.explanation]

@@ -1,0 +1,51 @@
+"""Which networks, secrets and configs ``--prune`` removes. They are marked here and deleted by `keepers.removal`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from orch_manager.labels import PRUNED_LABEL, SUPERSEDED_LABEL
+from orch_manager.references import referenced_ids
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import Reader
+from orch_proto.objects_pb2 import Config, Network, Secret, Service
+
+
+def superseded_name(name: str, object_id: str) -> str:
+    """Returns the name that a secret or config gets when new content takes over ``name``."""
+    return f"{name[:54]}.{object_id[:8]}"
+
+
+def marked_networks(reader: Reader, stack_id: str, declared: Collection[str]) -> Iterator[Network]:
+    """Yields marked copies of the stack's networks whose names are not ``declared``."""
+    for network in reader.find(Network, stack_id=stack_id):
+        if network.spec.annotations.name not in declared and not network.pending_delete:
+            marked = copy_of(network)
+            marked.pending_delete = True
+            yield marked
+
+
+def marked_contents(owned: Collection[Secret | Config], declared: Collection[str]) -> Iterator[Secret | Config]:
+    """Yields marked copies of the secrets or configs whose names are not ``declared``, and of their old versions.
+
+    Registry logins stay: no stack file declares them, and nodes need them to pull the stack's images.
+    """
+    for item in owned:
+        name, labels = item.spec.annotations.name, item.spec.annotations.labels
+        if name in declared or PRUNED_LABEL in labels or (isinstance(item, Secret) and item.spec.registry):
+            continue
+        if SUPERSEDED_LABEL in labels and any(superseded_name(each, item.id) == name for each in declared):
+            continue
+        marked = type(item).FromString(item.SerializeToString())
+        marked.spec.annotations.labels[PRUNED_LABEL] = "true"
+        yield marked
+
+
+def outside_users(reader: Reader, stack_id: str) -> dict[str, str]:
+    """Returns the name of a service outside the stack for each object id that such a service uses."""
+    return {
+        object_id: service.spec.annotations.name
+        for service in reader.all(Service)
+        if service.stack_id != stack_id and not service.pending_delete
+        for object_id in referenced_ids(service.spec.task)
+    }

@@ -1,0 +1,87 @@
+"""What a new specification does to a service: its version, the target of a rollback, and its update status. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_manager import tasks as states
+from orch_manager.orchestrator import jobs
+from orch_manager.orchestrator.dependencies import begin_waiting
+from orch_manager.orchestrator.updating import PAUSED, UNFINISHED
+from orch_manager.store.schema import copy_of
+from orch_proto.control_pb2 import FieldChange
+from orch_proto.modes import is_job
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UpdateState, UpdateStatus
+
+_RESUMED: Final = {
+    UpdateState.UPDATE_STATE_PAUSED: UpdateState.UPDATE_STATE_UPDATING,
+    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
+}
+
+
+def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Service, bool]:
+    """Returns a copy of a service with another specification, and whether a rolling update begins."""
+    if is_job(service):
+        return jobs.with_new_run(service, spec, now_ms), True
+    edited = copy_of(service)
+    state = service.update_status.state
+    has_previous = service.HasField("previous_spec")
+    new_tasks = states.needs_new_tasks(service.spec, spec)
+    rolls = new_tasks or service.spec.task.placement != spec.task.placement
+    going_back = new_tasks and has_previous and not states.needs_new_tasks(service.previous_spec, spec)
+    edited.highest_spec_version = max(service.spec_version, service.previous_spec_version, service.highest_spec_version)
+    if going_back:
+        edited.spec_version = service.previous_spec_version  # slots that still run that version stay
+    elif new_tasks:
+        edited.spec_version = edited.highest_spec_version = edited.highest_spec_version + 1
+    if rolls:
+        # A version that still waits for other services has never run, so a rollback must not return to it.
+        becomes_previous = going_back or not service.waits_for or not has_previous
+        edited.update_status.CopyFrom(
+            UpdateStatus(
+                state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
+            )
+        )
+    else:
+        # A change in place joins an unfinished update, which must still be able to roll back.
+        becomes_previous = spec != service.spec and state not in UNFINISHED and not service.waits_for
+        if becomes_previous:
+            edited.ClearField("update_status")
+        elif state in PAUSED:
+            edited, _ = with_update_resumed(edited, now_ms)
+    if becomes_previous:
+        edited.previous_spec.CopyFrom(service.spec)
+        edited.previous_spec_version = service.spec_version
+    edited.spec.CopyFrom(spec)
+    edited.ClearField("global_nodes")  # counted again, since the constraints may differ
+    if going_back and service.waits_for:
+        edited.waits_for = ""  # the desired version is the one that runs
+    elif (new_tasks and not states.only_limits_differ(service.spec, spec)) or service.waits_for:
+        begin_waiting(edited, now_ms)
+    return edited, rolls
+
+
+def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldChange]:
+    """Returns a copy of a service whose paused update resumes, and the change to report.
+
+    Earlier failures no longer count, as with `docker service update`.
+    """
+    edited = copy_of(service)
+    state = service.update_status.state
+    edited.update_status.CopyFrom(
+        UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")
+    )
+    old = UpdateState.Name(state).removeprefix("UPDATE_STATE_").lower()
+    return edited, FieldChange(path="update", old_value=old, new_value="resumed")
+
+
+def rollback_spec(service: Service) -> ServiceSpec:
+    """Returns the previous specification. The replica count stays as it is, unless nothing else differs."""
+    spec = ServiceSpec()
+    spec.CopyFrom(service.previous_spec)
+    spec.mode.CopyFrom(service.spec.mode)
+    if spec == service.spec:
+        spec.mode.CopyFrom(service.previous_spec.mode)
+    return spec

@@ -1,0 +1,240 @@
+"""Plans, updates, rollbacks and pruning agree with each other, on a whole manager in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from google.protobuf import text_format
+
+from orch_manager import tasks as states
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan, UpdateRequest
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
+from orch_proto.specs_pb2 import StackSpec
+from orch_rpc.errors import FailedPrecondition
+from simulation.cluster import MIB, SimulatedCluster, service, stack
+from simulation.virtual_time import run
+
+V2 = 'task {container {env: "V=2"}}'
+FIRST = 'task {placement {constraints: "node.id==node0"}}'
+SECOND = 'task {placement {constraints: "node.id==node1"}}'
+NOWHERE = 'task {placement {constraints: "node.labels.disk==ssd"}}'
+ONE_PER_NODE = "task {placement {max_replicas_per_node: 1}}"
+START_FIRST = "update {order: UPDATE_ORDER_START_FIRST}"
+ROLL_BACK = "update {failure_action: FAILURE_ACTION_ROLLBACK progress_deadline_ms: 3000}"
+LARGE = f"task {{resources {{reservations {{memory_bytes: {600 * MIB}}}}}}}"
+LABEL = 'annotations {labels {key: "a" value: "b"}}'
+GLOBAL = "mode {global {}}"
+TWO = "mode {replicated {replicas: 2}}"
+GRACE = "task {disconnect_grace_ms: 9000}"
+
+
+def shop(fields: str = "") -> StackSpec:
+    """A stack with three replicas of one service, changed by ``fields`` in protobuf's text format."""
+    web = service("web", 3)
+    web.update.parallelism, web.update.max_failure_ratio, web.rollback.monitor_ms = 1, 0, 100
+    return stack(text_format.Merge(fields, web))
+
+
+class Cluster(SimulatedCluster):
+    """Three nodes; each change gets time to settle."""
+
+    @property
+    def web(self) -> Service:
+        return self.store.find(Service, name="shop_web")[0]
+
+    def running(self) -> dict[str, str]:
+        return {task.id: task.node_id for task in self.store.all(Task) if task.status.state == states.RUNNING}
+
+    def counts(self) -> list[int]:
+        return [len(self.store.all(Network)), len(self.store.all(Secret)), len(self.store.all(Config))]
+
+    async def deploy(self, spec: StackSpec) -> None:
+        await self.apply(spec)
+        await asyncio.sleep(15)
+
+    async def roll_back(self) -> None:
+        request = UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id="shop_web", rollback=True)
+        await self.manager.control._objects.update(request)
+        await asyncio.sleep(15)
+
+
+@asynccontextmanager
+async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
+    cluster = Cluster(1)
+    await cluster.start()
+    try:
+        await asyncio.sleep(2)
+        for spec in specs:
+            await cluster.deploy(spec)
+        yield cluster
+        assert not cluster.invariants.broken
+    finally:
+        await cluster.finish()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        (FIRST, SECOND, "replaced: 3 placed: 3"),
+        ("", SECOND, "replaced: 2 placed: 2"),
+        (FIRST, "", ""),
+        (FIRST, ONE_PER_NODE, "replaced: 2 placed: 2"),
+        ("", NOWHERE, "replaced: 3 unplaced: 3"),
+        ("", NOWHERE + START_FIRST, "replaced: 3 unplaced: 3"),
+        (NOWHERE, NOWHERE, "unplaced: 3"),
+        (NOWHERE, "", "replaced: 3 placed: 3"),
+        (ONE_PER_NODE, ONE_PER_NODE + V2, "replaced: 3 placed: 3"),
+        (ONE_PER_NODE, ONE_PER_NODE + V2 + START_FIRST, "replaced: 3 unplaced: 3 blocked_by_start_first: true"),
+        (ONE_PER_NODE, ONE_PER_NODE + V2 + START_FIRST + TWO, "stopped: 1 replaced: 2 placed: 2"),
+        (LARGE, LARGE + V2 + START_FIRST, "replaced: 3 unplaced: 3 blocked_by_start_first: true"),
+        (TWO, "", "placed: 1"),
+        ("", GRACE, ""),
+        ("", f"task {{resources {{limits {{memory_bytes: {64 * MIB}}}}}}}", ""),
+        (GLOBAL + FIRST, GLOBAL + SECOND, "stopped: 1 placed: 1"),
+        (GLOBAL, GLOBAL + NOWHERE, "stopped: 3"),
+    ],
+)
+def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> None:
+    """New tasks run where the plan says, and wait for the reason that it gives."""
+
+    async def story() -> None:
+        async with deployed(shop(before)) as cluster:
+            old = cluster.running()
+            answer = await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=shop(after)))
+            (plan,) = answer.placements or [PlacementPlan()]
+            await cluster.deploy(shop(after))
+            assert dict(plan.by_node) == Counter(node for key, node in cluster.running().items() if key not in old)
+            wanted = filter(states.is_wanted, cluster.store.all(Task))
+            reasons = {task.status.message for task in wanted if task.status.state == states.PENDING}
+            assert reasons == ({plan.explanation} if plan.unplaced else set())
+            assert ("disk==ssd" in plan.explanation) == (NOWHERE in after)
+            change = answer.changes[-1]
+            restarts = any(field.restarts_tasks for field in change.fields)
+            assert (change.change == CHANGE_KIND_REPLACE) == restarts == bool(plan.replaced or plan.stopped)
+            rest = PlacementPlan(service_name=plan.service_name, by_node=plan.by_node, explanation=plan.explanation)
+            assert plan == text_format.Merge(expected, rest)
+
+    run(story())
+
+
+@pytest.mark.parametrize("last", [SECOND, "", FIRST + LABEL, FIRST + START_FIRST, FIRST + GRACE, FIRST + TWO])
+def test_a_rollback_undoes_the_last_deploy_only(last: str) -> None:
+    """Whichever field changed alone, a rollback does not return to the version before last."""
+
+    async def story() -> None:
+        async with deployed(shop(FIRST), shop(V2 + FIRST)) as cluster:
+            spec = cluster.web.spec
+            await cluster.deploy(shop(V2 + last))
+            await cluster.roll_back()
+            assert cluster.web.spec == spec
+            assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
+            assert list(cluster.running().values()) == ["node0"] * 3
+
+    run(story())
+
+
+def test_a_placement_change_has_a_deadline_and_a_failure_action() -> None:
+    """A placement that no node meets is rolled back, and only the first slot is touched."""
+
+    async def story() -> None:
+        async with deployed(shop()) as cluster:
+            old = cluster.running()
+            await cluster.deploy(shop(NOWHERE + ROLL_BACK))
+            assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
+            assert (len(cluster.running()), len(old.keys() & cluster.running())) == (3, 2)
+
+    run(story())
+
+
+def test_tasks_that_stay_drop_their_old_constraints() -> None:
+    """A constraint that the service no longer has cannot evict a task later."""
+
+    async def story() -> None:
+        async with deployed(shop(FIRST), shop()) as cluster:
+            assert [list(task.spec.placement.constraints) for task in cluster.store.all(Task)] == [[]] * 3
+
+    run(story())
+
+
+@pytest.mark.parametrize("deadline", ["", "update {progress_deadline_ms: 5000}"])
+def test_stop_first_frees_a_stalled_update(deadline: str) -> None:
+    """The plan's advice works, also after the update has paused, and the rollback target stays."""
+
+    async def story() -> None:
+        new = ONE_PER_NODE + V2 + deadline
+        async with deployed(shop(ONE_PER_NODE), shop(new + START_FIRST), shop(new)) as cluster:
+            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
+            assert not cluster.web.previous_spec.task.container.env
+            # The stalled slot still has both tasks at the moment when the order changes.
+            cluster.invariants.broken.remove(f"service {cluster.web.id}: 2 live tasks in slot 1")
+
+    run(story())
+
+
+def test_a_version_number_is_never_given_to_another_template() -> None:
+    """Tasks of an abandoned version cannot pass for tasks of a later one."""
+
+    async def story() -> None:
+        async with deployed(shop(), shop(V2), shop(), shop(LABEL), shop(LARGE)) as cluster:
+            assert cluster.web.spec_version == 3
+
+    run(story())
+
+
+def with_extras(content: bytes = b"one") -> StackSpec:
+    """The stack with a secret, a config and a second network."""
+    spec = shop(
+        'task {networks {target: "back"} container {secrets {secret_name: "key"} configs {config_name: "settings"}}}'
+    )
+    spec.networks.add().annotations.name = "back"
+    spec.secrets.add(data=content).annotations.name = "key"
+    spec.configs.add(data=content).annotations.name = "settings"
+    return spec
+
+
+def test_prune_removes_secrets_configs_and_networks() -> None:
+    """Old contents go too, and a rollback that needs a pruned object is refused."""
+
+    async def story() -> None:
+        async with deployed(with_extras(), with_extras(b"two"), with_extras(b"two")) as cluster:
+            assert cluster.counts() == [2, 2, 2]
+            await cluster.deploy(shop())
+            assert cluster.counts() == [1, 0, 0]
+            with pytest.raises(FailedPrecondition, match="secret key, config settings, network"):
+                await cluster.roll_back()
+
+    run(story())
+
+
+def test_a_failed_deploy_with_prune_can_roll_back() -> None:
+    """Pruned objects outlive the update, and the earlier file can be deployed again."""
+
+    async def story() -> None:
+        async with deployed(with_extras(), shop(NOWHERE + ROLL_BACK + "update {parallelism: 0}")) as cluster:
+            assert (cluster.counts(), len(cluster.running())) == ([2, 1, 1], 3)
+            await cluster.deploy(with_extras())
+            assert not any(network.pending_delete for network in cluster.store.all(Network))
+            assert not cluster.store.all(Secret)[0].spec.annotations.labels
+
+    run(story())
+
+
+def test_prune_keeps_what_another_stack_uses() -> None:
+    """The deploy names the service that still needs the object."""
+
+    async def story() -> None:
+        other = stack(service("app", 1, stack="blog"), name="blog")
+        other.external_secrets.append("key")
+        other.services[0].task.container.secrets.add(secret_name="key")
+        async with deployed(with_extras(), other) as cluster:
+            answer = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=shop(), prune=True))
+            assert answer.warnings == ["secret key is not removed: service blog_app uses it"]
+            await asyncio.sleep(15)
+            assert cluster.counts() == [2, 1, 0]
+
+    run(story())
