@@ -162,6 +162,11 @@ TRANSACTION_BYTES: Final = _integer(
 )
 TRANSACTION_CHANGES: Final = _integer(_G, "changes in a batch", 200, "count", "limit", "Swarm's")
 STACK_FILE_BYTES: Final = _integer(_G, "stack file", 5 * MIB, "bytes", "limit", "larger is no stack file")
+STACK_VALUES: Final = _integer(
+    _G, "values in a stack", 500_000, "count", "limit", "after expanding aliases, extends and include; bounds load time"
+)
+STACK_FILES: Final = _integer(_G, "files in a stack", 1000, "count", "limit", "counts each use by include")
+STACK_INCLUDE_DEPTH: Final = _integer(_G, "nested includes", 64, "count", "limit", "far more than real projects use")
 FETCH_CHAINS_MAX: Final = _integer(
     _G,
     "layers that a node says it has",

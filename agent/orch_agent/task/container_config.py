@@ -150,7 +150,7 @@ def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, 
         if limits.HasField("memory_swap_bytes"):
             memory["swap"] = limits.memory_swap_bytes
     if reservations.memory_bytes:
-        memory["reservation"] = reservations.memory_bytes
+        memory["reservation"] = min(reservations.memory_bytes, limits.memory_bytes or reservations.memory_bytes)
     if memory:
         wanted["memory"] = memory
     cpu: dict[str, int] = {}

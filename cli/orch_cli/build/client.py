@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from orch_cli.build.listing import list_folder, read_ignore_rules
+from orch_cli.build.wish import is_remote
 from orch_cli.errors import CliError
 from orch_proto import build_session as protocol
 from orch_proto.build_session import Session, SessionBroken
@@ -38,6 +39,15 @@ def build(session: Session, wished: Build, progress: Progress | None) -> str:
     Raises:
         CliError: it cannot be built, or the folder cannot be read.
     """
+    if wished.agents or any(map(is_remote, (wished.context, *wished.folders.values()))):
+        from orch_cli.build.inputs import local_inputs  # Slow to import, and most builds do not need it.
+
+        with local_inputs(wished) as local:
+            return _build(session, local, progress)
+    return _build(session, wished, progress)
+
+
+def _build(session: Session, wished: Build, progress: Progress | None) -> str:
     wish = {"version": protocol.VERSION, **wished.wish(progress=progress is not None)}
     folders = {"": wished.context, **wished.folders}
     listings = _list_folders(folders, wished.dockerfile_path)

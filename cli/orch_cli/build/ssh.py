@@ -7,6 +7,7 @@ import stat
 import threading
 from _socket import AF_UNIX, SHUT_RDWR, SOCK_STREAM, socket
 
+from orch_cli.build.wish import read_bytes
 from orch_cli.errors import UsageError
 from orch_proto import build_session as protocol
 from orch_proto.build_session import Session, SessionBroken
@@ -20,7 +21,7 @@ _NUMBER_BYTES = 4
 
 
 def read_agents(values: Sequence[str]) -> dict[str, str]:
-    """The sockets of ``--ssh``, by id: ``default``, ``ID`` or ``ID=SOCKET``.
+    """The agent sockets and key files of ``--ssh``, by id: ``default``, ``ID`` or ``ID=PATH``.
 
     Raises:
         UsageError: there is no agent.
@@ -37,8 +38,10 @@ def read_agents(values: Sequence[str]) -> dict[str, str]:
             is_socket = stat.S_ISSOCK(os.stat(path).st_mode)
         except OSError as error:
             raise UsageError(f"--ssh {text}", f"{path}: {error.strerror}", "name the socket of an agent") from error
-        if not is_socket:
-            raise UsageError(f"--ssh {text}", f"{path} is no agent's socket", f"add the key to one: ssh-add {path}")
+        if not is_socket and b"PRIVATE KEY" not in read_bytes(path, _READ_BYTES, "name a private key"):
+            raise UsageError(
+                f"--ssh {text}", f"{path} is neither an agent's socket nor a private key", "check the path"
+            )
         found[name or "default"] = path
     return found
 

@@ -26,18 +26,23 @@ OPTIONS = frozenset(
 )  # fmt: skip
 
 
+def is_remote(context: str) -> bool:
+    """Whether a build context is a URL instead of a folder."""
+    return context.startswith(("http://", "https://", "git://", "ssh://", "git@", "github.com/"))
+
+
 class Build:
     """An image to build: a folder, and what its Dockerfile is given.
 
     Args:
-        context: the folder, absolute; empty: there is none, and COPY has nothing to take.
+        context: an absolute folder or a Git URL; empty: there is none, and COPY has nothing to take.
         image: its name; empty: it gets none.
         tags: further names.
         always: build it even if a node has it.
-        dockerfile: its path, absolute; empty: ``Dockerfile`` in the folder.
+        dockerfile: its path, absolute or within the Git context; empty: ``Dockerfile`` in the folder.
         inline: its text, where it is no file.
         secrets: what RUN --mount=type=secret mounts, by id.
-        agents: sockets of ssh agents for RUN --mount=type=ssh, by id.
+        agents: agent sockets or key files for RUN --mount=type=ssh, by id; empty: SSH_AUTH_SOCK.
         named: what FROM and ``from=`` mean by these names: folders, and images as ``docker-image://NAME``.
         options: what is told to the node as it is: see `OPTIONS`.
     """

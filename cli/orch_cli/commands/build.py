@@ -10,7 +10,7 @@ import sys
 
 from orch_cli.build import local
 from orch_cli.build.progress import make_progress
-from orch_cli.build.wish import IMAGE, Build, check_text, read_bytes
+from orch_cli.build.wish import IMAGE, Build, check_text, is_remote, read_bytes
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_proto.build_session import DOCKERFILE_BYTES_MAX
 
@@ -68,6 +68,9 @@ def wish(arguments: Namespace) -> Build:
         if arguments.file:
             raise UsageError("--file does not go with -", "the Dockerfile comes from standard input", "leave out one")
         context, dockerfile, inline = "", "", _standard_input()
+    elif is_remote(arguments.path):
+        context = arguments.path
+        dockerfile, inline = ("", _standard_input()) if arguments.file == "-" else (arguments.file, "")
     else:
         context = os.path.abspath(arguments.path)
         dockerfile, inline = _dockerfile(arguments.file, context)
@@ -135,10 +138,10 @@ def _cache_image(text: str) -> str:
 
 def _named(text: str) -> tuple[str, str]:
     name, value = _pair(text, "build context")
-    if value.startswith(IMAGE):
+    if value.startswith(IMAGE) or is_remote(value):
         return name, value
     if "://" in value or not value:
-        why = "folders of this host and images can be one"
+        why = "a context is a folder, a Git URL or an image"
         raise UsageError(f"--build-context {text}", why, f"write NAME=FOLDER or NAME={IMAGE}IMAGE")
     return name, os.path.abspath(value)
 

@@ -245,7 +245,7 @@ def _run_config(arguments: argparse.Namespace) -> int:
 
     files, options = read_files(arguments)
     model = load_model(files, options)
-    loaded = build_stack(model, "")
+    loaded = build_stack(model, "", check_only=True)
     for warning in loaded.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     if arguments.quiet:

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from orch_cli.compose.loader import Options, SourceFile
+from orch_cli.compose.encoding import decode
+from orch_cli.compose.loader import Options, SourceFile, read_from_disk
 from orch_cli.errors import CliError, UsageError
 from orch_proto import defaults
 
@@ -96,12 +97,13 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], Options
 def _read(path: str) -> SourceFile:
     try:
         if path == "-":
-            return SourceFile("<stdin>", sys.stdin.read(defaults.STACK_FILE_BYTES + 1))
-        with open(path, encoding="utf-8") as stream:
-            return SourceFile(path, stream.read(defaults.STACK_FILE_BYTES + 1))
-    except UnicodeDecodeError as error:
-        raise CliError(f"cannot read {path}", "it is no UTF-8 text", "is it a stack file?") from error
+            data = sys.stdin.buffer.read(defaults.STACK_FILE_BYTES + 1)
+        else:
+            data = read_from_disk(path, defaults.STACK_FILE_BYTES)
     except OSError as error:
         raise CliError(
             f"cannot read {path}", error.strerror or str(error), "check the path; relative ones start in this folder"
         ) from error
+    if len(data) > defaults.STACK_FILE_BYTES:
+        raise CliError(f"{path} is too large", f"the limit is {defaults.STACK_FILE_BYTES} bytes", "split the stack")
+    return SourceFile("<stdin>" if path == "-" else path, decode(data))

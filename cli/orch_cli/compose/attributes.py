@@ -30,6 +30,7 @@ class Shape(enum.Flag):
     TABLE = enum.auto()  # a mapping whose keys are known: ``children``
     NAMED = enum.auto()  # a mapping from names to tables (or nothing)
     ENTRIES = enum.auto()  # a list of tables
+    MULTI = enum.auto()  # with PAIRS: a name may have a list of values
     ANY = enum.auto()  # not looked into
 
 
@@ -88,6 +89,10 @@ def never(note: str) -> Attribute:
     return Attribute(Support.REFUSED, ANY, note)
 
 
+_GPUS: Final = (
+    "docker stack deploy rejects it too; use reservations.generic_resources, and list the devices in `devices`"
+)
+
 # ---- nested tables of a service ----------------------------------------------------------------------
 BUILD_SECRET: Final[Table] = {
     "source": yes(),
@@ -99,7 +104,7 @@ BUILD_SECRET: Final[Table] = {
 ULIMIT: Final[Table] = {"soft": yes(), "hard": yes()}
 
 BUILD: Final[Table] = {
-    "context": yes(note="a folder beside the stack file, with its .dockerignore; URLs are refused"),
+    "context": yes(note="a folder beside the stack file, with its .dockerignore, or a Git repository: URL#REF:FOLDER"),
     "dockerfile": yes(note="a path from the context, which it may leave"),
     "dockerfile_inline": yes(),
     "args": yes(LABELS, "a name without a value takes the client's"),
@@ -112,16 +117,16 @@ BUILD: Final[Table] = {
     "pull": yes(note="true: registries are asked for base images that are there"),
     "provenance": accept("no attestations are made"),
     "sbom": accept("no attestations are made"),
-    "additional_contexts": yes(LABELS, "folders, service:NAME, docker-image://IMAGE"),
-    "extra_hosts": yes(LABELS, "host-gateway is 127.0.0.1, as steps run on the node's network"),
+    "additional_contexts": yes(LABELS, "folders, Git URLs, service:NAME, docker-image://IMAGE"),
+    "extra_hosts": yes(LABELS | Shape.MULTI, "host-gateway is 127.0.0.1, as steps run on the node's network"),
     "isolation": warn("Windows only"),
     "network": yes(note="default, host or none"),
     "no_cache_filter": yes(Shape.LIST | SCALAR, "stages whose steps are all done again"),
-    "platforms": yes(Shape.LIST, "one, which must be the node's own"),
+    "platforms": yes(Shape.LIST, "if there are several, only `platform` or the node's own is built, with a warning"),
     "secrets": yes(Shape.LIST | Shape.ENTRIES, "for RUN --mount=type=secret", children=BUILD_SECRET),
     "shm_size": yes(),
     "ulimits": yes(Shape.PAIRS | Shape.NAMED, "one number or soft and hard; -1: unlimited", ULIMIT),
-    "ssh": yes(Shape.LIST, "default, or ID=SOCKET: the client's agent, for RUN --mount=type=ssh"),
+    "ssh": yes(LABELS, "default, or ID=PATH of an agent's socket or a private key, for RUN --mount=type=ssh"),
     "privileged": yes(note="grants RUN --security=insecure, on nodes that allow it: `orchd --allow privileged`"),
     "entitlements": yes(Shape.LIST, "security.insecure: as privileged"),
 }
@@ -164,12 +169,12 @@ LOGGING: Final[Table] = {
 SERVICE_NETWORK: Final[Table] = {
     "aliases": yes(Shape.LIST),
     "ipv4_address": yes(note="for a service with one replica, on a network with a subnet of its own"),
-    "interface_name": later("interfaces are eth0, eth1, … by priority and name of the network"),
+    "interface_name": warn("interfaces are eth0, eth1, … by priority and name of the network"),
     "priority": yes(),
     "driver_opts": warn("attachments have no options here"),
     "gw_priority": warn("the first network that is not internal has the default route"),
     "link_local_ips": warn("not used"),
-    "mac_address": later(),
+    "mac_address": warn("orch assigns MAC addresses itself, as Swarm does"),
     "ipv6_address": yes(note="as ipv4_address"),
     "x-": accept("extensions are kept out of the way"),
 }
@@ -215,7 +220,7 @@ VOLUME_USE: Final[Table] = {
 UPDATE: Final[Table] = {
     "parallelism": yes(note="default 1; 0: all at once"),
     "delay": yes(),
-    "failure_action": yes(note="pause, continue, rollback (not in rollback_config)"),
+    "failure_action": yes(note="pause, continue, rollback (a failed rollback pauses)"),
     "monitor": yes(note="default 5s"),
     "max_failure_ratio": yes(note="0 to 1"),
     "order": yes(note="stop-first, start-first"),
@@ -236,7 +241,7 @@ RESERVATIONS: Final[Table] = {
         "nodes offer them with `orchd --generic-resource`",
         {"discrete_resource_spec": yes(Shape.TABLE, children={"kind": yes(), "value": yes()})},
     ),
-    "devices": later("Swarm refuses it, too; use generic_resources"),
+    "devices": later(_GPUS),
 }
 
 DEPLOY: Final[Table] = {
@@ -359,8 +364,8 @@ SERVICE: Final[Table] = {
         {"service": yes(), "file": yes()},
     ),
     "external_links": warn("use a shared network"),
-    "extra_hosts": yes(LABELS, "host-gateway is the node's address"),
-    "gpus": later(),
+    "extra_hosts": yes(LABELS | Shape.MULTI, "host-gateway is the node's address"),
+    "gpus": later(_GPUS),
     "group_add": yes(Shape.LIST, "numbers, or names of the image's own /etc/group"),
     "healthcheck": yes(Shape.TABLE, children=HEALTHCHECK),
     "hostname": yes(),
@@ -372,7 +377,7 @@ SERVICE: Final[Table] = {
     "labels": yes(LABELS, "labels of the container; deploy.labels are the service's"),
     "links": warn("names resolve on shared networks; the alias part becomes a network alias of the target", Shape.LIST),
     "logging": yes(Shape.TABLE, children=LOGGING, merge=Merge.LOGGING),
-    "mac_address": later(),
+    "mac_address": warn("orch assigns MAC addresses itself, as Swarm does"),
     "mem_limit": yes(note="as deploy.resources.limits.memory; two different values are an error"),
     "mem_reservation": yes(note="as deploy.resources.reservations.memory"),
     "mem_swappiness": warn("does not exist in cgroup v2"),
@@ -380,7 +385,8 @@ SERVICE: Final[Table] = {
     "models": never("models are not part of orch"),
     "network_mode": yes(
         note="bridge and default: the stack's default network; host: on nodes that allow it "
-        "(`orchd --allow host-network`); none: loopback alone; service: and container: are not supported"
+        "(`orchd --allow host-network`); none: loopback alone; the name of a network in the file: that network; "
+        "service:, container: and other names: ignored with a warning, as in Swarm"
     ),
     "networks": yes(Shape.LIST | Shape.NAMED, children=SERVICE_NETWORK),
     "oom_kill_disable": warn("does not exist in cgroup v2"),
@@ -390,7 +396,10 @@ SERVICE: Final[Table] = {
     "platform": yes(note="os/architecture: the task runs on such nodes only"),
     "ports": yes(Shape.LIST | Shape.ENTRIES, children=PORT, merge=Merge.BY_PORT),
     "post_start": yes(Shape.ENTRIES, "run before the task counts as running; one that fails ends it", HOOK),
-    "pre_start": later(),
+    "pre_start": later(
+        "docker stack deploy rejects it too; run the command as a service, and wait for it with depends_on "
+        "and condition: service_completed_successfully"
+    ),
     "pre_stop": yes(Shape.ENTRIES, "run before the stop signal, within stop_grace_period", HOOK),
     "privileged": yes(note="on nodes that allow it: `orchd --allow privileged`"),
     "profiles": yes(Shape.LIST, "without --profile such services are left out, with a note"),
@@ -423,7 +432,9 @@ SERVICE: Final[Table] = {
     "userns_mode": warn("tasks share the node's user namespace"),
     "uts": yes(note="host, on nodes that allow it: `orchd --allow host-uts`"),
     "volumes": yes(Shape.LIST | Shape.ENTRIES, children=VOLUME_USE, merge=Merge.BY_TARGET),
-    "volumes_from": never("share a named volume"),
+    "volumes_from": never(
+        "docker stack deploy rejects it too, as tasks may run on different nodes; share a named volume"
+    ),
     "working_dir": yes(),
     "x-orch": yes(Shape.TABLE, "orch's own settings", X_ORCH),
     "x-": accept("extensions are kept out of the way"),
@@ -505,7 +516,15 @@ TOP: Final[Table] = {
     "volumes": yes(Shape.NAMED, children=VOLUME),
     "secrets": yes(Shape.NAMED, children=SECRET),
     "configs": yes(Shape.NAMED, children=CONFIG),
-    "include": later("give several files with -c"),
+    "include": yes(
+        Shape.LIST | Shape.ENTRIES,
+        "local files, each with its own folder and .env",
+        {
+            "path": yes(WORDS, "several files are merged"),
+            "project_directory": yes(note="default: the folder of the first path"),
+            "env_file": yes(WORDS, "default: .env in the project directory"),
+        },
+    ),
     "models": never("models are not part of orch"),
     "x-": accept("extensions are kept out of the way"),
 }

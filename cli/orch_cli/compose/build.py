@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 
-from orch_cli.build.ssh import read_agents
-from orch_cli.build.wish import IMAGE, Build
+from orch_cli.build.wish import IMAGE, Build, is_remote
 from orch_cli.compose.container import read_hosts, read_ulimits
 from orch_cli.compose.nodes import MapNode, ScalarNode
 from orch_cli.compose.project import Project
 from orch_cli.compose.short_forms import check_reference
-from orch_cli.compose.view import View, variable_hint
-from orch_cli.errors import CliError
-
-_URL = re.compile(r"(?:https?|git|ssh)://|git@|github\.com/")
+from orch_cli.compose.view import View
 
 
 def read_build(view: View, image: str, root: View, project: Project) -> Build | None:
@@ -29,25 +24,25 @@ def read_build(view: View, image: str, root: View, project: Project) -> Build | 
     node = view.get("build")
     always = view.text("pull_policy") == "build"
     if isinstance(node, ScalarNode):
-        context = _context(view, "build", node, project)
-        return Build(context, image=image, always=always) if context else None
+        return Build(_context(node.text, project), image=image, always=always)
     if not isinstance(node, MapNode):
         return None
     table = view.view("build")
-    scalar = table.scalar("context")
-    context = project.folder if scalar is None else _context(table, "context", scalar, project)
+    context = _context(table.text("context") or ".", project)
     dockerfile, inline = table.text("dockerfile") or "", table.text("dockerfile_inline") or ""
     if dockerfile and inline:
         table.error("dockerfile_inline", "dockerfile is given too", "there is one Dockerfile", "remove one of them")
-    if dockerfile:
+    if dockerfile and not is_remote(context):
         dockerfile = os.path.normpath(os.path.join(context, dockerfile))
     args = {
         name: project.variables.get(name) if value is None else value for name, value in table.pairs("args").items()
     }
-    tags = tuple(table.unique_words("tags"))
-    for tag in tags:
+    tags: tuple[str, ...] = ()
+    for tag in table.unique_words("tags"):
         if problem := check_reference(tag):
-            table.error("tags", f"{tag!r} is no name of an image", problem)
+            table.warn("tags", f"the invalid image name {tag!r} is ignored", problem)
+        else:
+            tags += (tag,)
     return Build(
         context,
         image=image,
@@ -56,7 +51,7 @@ def read_build(view: View, image: str, root: View, project: Project) -> Build | 
         tags=tags,
         always=always,
         secrets=_build_secrets(table, project),
-        agents=_build_agents(table),
+        agents={name: project.path(path) if path else "" for name, path in table.pairs("ssh").items()},
         named=_build_contexts(table, root, project),
         build_args={name: value for name, value in args.items() if value is not None},
         labels=table.label_pairs("labels"),
@@ -66,7 +61,7 @@ def read_build(view: View, image: str, root: View, project: Project) -> Build | 
         cache_from=_cache_images(table),
         pull=table.boolean("pull"),
         network=_build_network(table),
-        platform=_build_platform(table),
+        platform=_build_platform(table, view),
         hosts={entry.hostname: entry.address for entry in read_hosts(table)},
         shm_bytes=table.size_bytes("shm_size", 1),
         ulimits={limit.name: [limit.soft, limit.hard] for limit in read_ulimits(table)},
@@ -84,15 +79,6 @@ def _is_insecure(table: View) -> bool:
     return bool(table.boolean("privileged")) or "security.insecure" in entitlements
 
 
-def _build_agents(table: View) -> dict[str, str]:
-    words = table.unique_words("ssh")
-    try:
-        return read_agents(words) if words else {}
-    except CliError as error:
-        table.error("ssh", error.what, error.why, error.todo)
-        return {}
-
-
 def _build_contexts(table: View, root: View, project: Project) -> dict[str, str]:
     """Further folders and images by name; ``service:NAME`` is the image of another service."""
     result = {}
@@ -105,11 +91,11 @@ def _build_contexts(table: View, root: View, project: Project) -> dict[str, str]
                 table.error("additional_contexts", f"there is no service {other!r}", "", "name one of this file")
                 continue
             text = f"{IMAGE}{services.view(other).text('image') or f'{project.stack}_{other}:latest'}"
-        elif not text or "://" in text.removeprefix(IMAGE):
-            why = "it is neither a folder, nor service:NAME, nor docker-image://IMAGE"
+        elif not text or ("://" in text.removeprefix(IMAGE) and not is_remote(text)):
+            why = "it is neither a folder, nor a Git URL, nor service:NAME, nor docker-image://IMAGE"
             table.error("additional_contexts", f"{name} cannot be {text!r}", why)
             continue
-        result[name] = text if text.startswith(IMAGE) else project.path(text)
+        result[name] = text if text.startswith(IMAGE) else _context(text, project)
     return result
 
 
@@ -128,16 +114,18 @@ def _cache_images(table: View) -> list[str]:
 def _build_network(table: View) -> str:
     network = table.text("network") or ""
     if network not in ("", "default", "host", "none"):
-        table.error(
-            "network", f"{network!r} is not a network of builds", "steps run on the node", "use default, host or none"
-        )
+        table.warn("network", f"{network!r} is ignored", "steps use the node's network", "use default, host or none")
+        return ""
     return network
 
 
-def _build_platform(table: View) -> str:
+def _build_platform(table: View, service: View) -> str:
     platforms = table.unique_words("platforms")
     if len(platforms) > 1:
-        table.error("platforms", "images are built for one platform", "that of the node", "leave one of them")
+        built = service.text("platform") or ""
+        which = built or "the platform of the building node"
+        table.warn("platforms", f"only {which} is built", "orch does not build multi-platform images")
+        return built
     return platforms[0] if platforms else ""
 
 
@@ -155,23 +143,17 @@ def _build_secrets(table: View, project: Project) -> dict[str, bytes]:
             table.error(
                 "secrets", f"{source!r} is not defined", "it is not in the top-level `secrets:`", "add it there"
             )
-        elif data is None:
+        elif project.secrets[source].external:
             table.error(
                 "secrets",
                 f"the content of {source!r} is not known here",
                 "it is external",
                 "give the secret file: or environment: instead",
             )
-        else:
+        elif data is not None:
             result[target] = data
     return result
 
 
-def _context(view: View, key: str, node: ScalarNode, project: Project) -> str:
-    if not node.text:
-        view.error(key, "the context is empty", "", variable_hint(node) or "write `.` for the folder of the file")
-        return ""
-    if _URL.match(node.text):
-        view.error(key, f"{node.text!r} is no folder", "contexts are not fetched", "fetch it, and name the folder")
-        return ""
-    return project.path(node.text)
+def _context(text: str, project: Project) -> str:
+    return text if is_remote(text) else project.path(text)

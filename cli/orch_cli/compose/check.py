@@ -6,7 +6,7 @@ Runs on each file before files are merged, so that every message names the line 
 from __future__ import annotations
 
 from orch_cli.compose.attributes import TOP, Attribute, Shape, Support, Table, find
-from orch_cli.compose.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
+from orch_cli.compose.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_cli.compose.report import Report, nearest
 
 _WORDS = {
@@ -27,9 +27,9 @@ def check_file(root: MapNode, report: Report) -> None:
             for key, value in root.entries.items()
             if isinstance(value, MapNode) and {"image", "build"} & value.entries.keys()
         ]
-        why = "this looks like the old form without `services:`" if services else "a stack is made of services"
-        report.error(root.mark, "", "`services:` is missing", why, "put the services below `services:`")
-        if services:
+        if any(find(TOP, key) is None for key in services):
+            why = "this looks like the old form without `services:`"
+            report.error(root.mark, "", "`services:` is missing", why, "put the services below `services:`")
             return
     check_table(root, TOP, "", report)
 
@@ -51,20 +51,10 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
 
 def _decide(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
     """Applies the row's decision; returns whether the value is to be looked at."""
-    harmless = isinstance(value, ScalarNode) and value.value in (None, False)
-    if attribute.support is Support.NOT_YET:
-        if not harmless:
-            report.error(
-                mark,
-                path,
-                "not supported yet",
-                "orch would have to ignore it, and does not do so in silence",
-                attribute.note or "remove it",
-            )
-        return False
-    if attribute.support is Support.REFUSED:
-        if not harmless:
-            report.error(mark, path, "not supported", "", attribute.note)
+    if attribute.support in (Support.NOT_YET, Support.REFUSED):
+        if to_plain(value):  # An empty value asks for nothing.
+            what = "not supported yet" if attribute.support is Support.NOT_YET else "not supported"
+            report.error(mark, path, what, "", attribute.note or "remove it")
         return False
     if attribute.support is Support.WARNED:
         report.warn(mark, path, "has no effect", attribute.note)
@@ -112,6 +102,8 @@ def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, r
         where = f"{path}.{key}"
         if isinstance(value, MapNode) and Shape.NAMED in shape and children is not None:
             check_table(value, children, where, report)
+        elif isinstance(value, ListNode) and Shape.MULTI in shape:
+            _check_list(value, attribute, where, mark, report)
         elif (isinstance(value, ScalarNode) and (Shape.PAIRS in shape or value.value is None)) or key.startswith("x-"):
             continue
         else:

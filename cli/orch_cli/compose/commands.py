@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from orch_cli.compose.encoding import valid_text
 from orch_cli.compose.nodes import ListNode, ScalarNode, describe
 from orch_cli.compose.units import split_command
 from orch_cli.compose.view import View
@@ -59,7 +60,11 @@ def read_hooks(service: View, key: str, variables: Mapping[str, str]) -> list[Ho
                 command=command,
                 user=view.text("user") or "",
                 working_dir=directory,
-                env=[f"{name}={value}" for name, value in sorted(env.items()) if value is not None],
+                env=[
+                    valid_text(f"{name}={value}", node.mark, path, view.report)
+                    for name, value in sorted(env.items())
+                    if value is not None
+                ],
             )
         )
     return hooks

@@ -8,16 +8,22 @@ import signal
 from collections.abc import Mapping
 from typing import Final
 
+from orch_cli.compose.budget import text_size
 from orch_cli.compose.commands import read_command, read_hooks
 from orch_cli.compose.devices import read_device_rules, read_devices
-from orch_cli.compose.dotenv import MAX_BYTES, EnvFileError, parse_env_file, parse_raw_env_file
+from orch_cli.compose.dotenv import MAX_BYTES, EnvFileError, parse_either_dialect, parse_env_file, parse_raw_env_file
+from orch_cli.compose.encoding import decode, valid_text
 from orch_cli.compose.files import read_config_references, read_mounts, read_secret_references
 from orch_cli.compose.namespaces import read_namespaces
 from orch_cli.compose.networking import predefined_network
 from orch_cli.compose.nodes import ListNode, MapNode, Mark, ScalarNode
 from orch_cli.compose.project import Project, read_file
 from orch_cli.compose.report import nearest
-from orch_cli.compose.short_forms import parse_extra_host, parse_host_address, parse_name_server
+from orch_cli.compose.short_forms import (
+    check_address,
+    parse_host_address,
+    split_extra_host,
+)
 from orch_cli.compose.view import View, variable_hint
 from orch_proto import placeholders
 from orch_proto.specs_pb2 import ContainerSpec
@@ -73,8 +79,8 @@ CAPABILITIES: Final = frozenset(
         "WAKE_ALARM",
     ]
 )
-_SYSCTL = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem)|fs\.mqueue\..+")
-_HOSTNAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9_])?")
+_SYSCTL = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname)|fs\.mqueue\..+")
+_HOSTNAME = re.compile(r"[!-~]{1,64}")
 _ENV_NAME = re.compile(r"[^=\0]+")
 
 
@@ -175,7 +181,9 @@ def _environment(service: View, project: Project) -> list[str]:
         known = project.variables.get(name) if value is None else value
         if known is not None:
             result[name] = known
-    return [f"{name}={result[name]}" for name in sorted(result)]
+    mark, where = service.mark("environment"), service.where("environment")
+    project.budget.spend(sum(map(text_size, result.values())), mark, "environment variables")
+    return [valid_text(f"{name}={result[name]}", mark, f"{where}.{name}", service.report) for name in sorted(result)]
 
 
 def _env_file(  # noqa: PLR0911 - each way in which a file cannot be used ends here
@@ -214,12 +222,11 @@ def _env_file(  # noqa: PLR0911 - each way in which a file cannot be used ends h
         project.report.error(mark, path, f"the env file {full} is too large", f"the limit is {MAX_BYTES} bytes")
         return {}
     try:
-        content = data.decode("utf-8")
-        return parse_raw_env_file(content, project.variables) if raw else parse_env_file(content, project.variables)
+        if raw:
+            return parse_raw_env_file(decode(data), project.variables)
+        return parse_either_dialect(decode(data), project.variables, full, project.report)
     except EnvFileError as error:
         project.report.error(Mark(full, error.line), service.where("env_file"), error.what, "", error.hint)
-    except UnicodeDecodeError:
-        project.report.error(mark, path, f"the env file {full} is no UTF-8 text")
     return {}
 
 
@@ -230,8 +237,10 @@ def _container_labels(service: View, project: Project) -> dict[str, str]:
             data = read_file(service, "label_file", project.path(node.text), project, MAX_BYTES)
             if data is not None:
                 try:
-                    read = parse_env_file(data.decode("utf-8"), project.variables)
-                except (EnvFileError, UnicodeDecodeError) as error:
+                    read = parse_env_file(
+                        valid_text(decode(data), Mark(node.text, 1), path, project.report), project.variables
+                    )
+                except EnvFileError as error:
                     project.report.error(node.mark, path, f"the label file {node.text} cannot be read", str(error))
                     continue
                 labels.update({name: value or "" for name, value in read.items()})
@@ -252,7 +261,7 @@ def _absolute(service: View, key: str) -> str:
 def _hostname(service: View) -> str:
     text = service.text("hostname")
     if text is not None and not _HOSTNAME.fullmatch(text) and "{{" not in text:
-        service.error("hostname", f"{text!r} cannot be a host name", "at most 63 letters, digits, -, _ and .")
+        service.error("hostname", f"{text!r} cannot be a host name", "at most 64 ASCII characters without spaces")
     return text or ""
 
 
@@ -343,11 +352,18 @@ def _privileges(service: View, project: Project) -> Privileges | None:
             service.warn("security_opt", f"{word!r} has no effect", "orch sets no such profile")
         elif name == "seccomp" and value == "unconfined":
             result.seccomp = "unconfined"
+        elif name == "seccomp" and value == "builtin":
+            result.seccomp = ""
         elif name == "seccomp":
             result.seccomp = _seccomp_profile(service, value, project)
         else:
             known = ("no-new-privileges", "seccomp", "apparmor", "label", "systempaths")
-            service.error("security_opt", f"{word!r} is not known", f"known: {', '.join(known)}", nearest(name, known))
+            service.warn(
+                "security_opt",
+                f"{word!r} is not known and is ignored",
+                f"known: {', '.join(known)}",
+                nearest(name, known),
+            )
     return result if result.ByteSize() else None
 
 
@@ -376,38 +392,33 @@ def _seccomp_profile(service: View, name: str, project: Project) -> str:
 
 def read_hosts(service: View) -> list[HostEntry]:
     """The lines for /etc/hosts of a service or build."""
+    table = service.view("extra_hosts")
+    entries = [(name, address) for name in table.node.entries for address in table.words(name)]
+    entries += map(split_extra_host, service.unique_words("extra_hosts"))
     result = []
-    node = service.get("extra_hosts")
-    if isinstance(node, MapNode):
-        table = service.view("extra_hosts")
-        for name in node.entries:
-            for item, _ in table.items(name):
-                if isinstance(item, ScalarNode):
-                    try:
-                        result.append(HostEntry(hostname=name, address=parse_host_address(item.text)))
-                    except ValueError as error:
-                        table.error(name, str(error))
-        return result
-    for item, path in service.items("extra_hosts"):
-        if isinstance(item, ScalarNode):
-            try:
-                name, address = parse_extra_host(item.text)
-                result.append(HostEntry(hostname=name, address=address))
-            except ValueError as error:
-                service.report.error(item.mark, path, str(error), "", variable_hint(item))
+    for name, address in entries:
+        if not name or not address:
+            service.warn("extra_hosts", f"{name or address!r} is ignored", "an entry needs a name and an address")
+            continue
+        try:
+            host = parse_host_address(address)
+            result += [HostEntry(hostname=word, address=host) for word in name.split()]
+        except ValueError as error:
+            service.error("extra_hosts", str(error), "", f"give {name} an IP address or host-gateway")
     return result
 
 
 def _dns(service: View, spec: ContainerSpec) -> None:
-    servers = list(service.items("dns"))
-    if len(servers) > MAX_NAME_SERVERS:
-        service.error("dns", f"{len(servers)} name servers, {MAX_NAME_SERVERS} are asked at most", "", "leave some out")
-    for item, path in servers:
-        if isinstance(item, ScalarNode):
+    for server in service.unique_words("dns"):
+        if server == "127.0.0.11":
+            service.warn("dns", f"{server} is ignored", "it is the built-in resolver, which every task asks first")
+        elif len(spec.dns.nameservers) == MAX_NAME_SERVERS:
+            service.warn("dns", f"{server} is ignored", f"only the first {MAX_NAME_SERVERS} name servers are asked")
+        else:
             try:
-                spec.dns.nameservers.append(parse_name_server(item.text))
+                spec.dns.nameservers.append(check_address(server))
             except ValueError as error:
-                service.report.error(item.mark, path, str(error), "", variable_hint(item))
+                service.error("dns", str(error))
     spec.dns.search.extend(service.unique_words("dns_search"))
     spec.dns.options.extend(service.unique_words("dns_opt"))
     if not spec.dns.ByteSize():
@@ -421,15 +432,13 @@ def read_healthcheck(view: View) -> HealthConfig | None:
     disabled = view.boolean("disable")
     test = _health_test(view)
     if disabled and test not in ([], ["NONE"]):
-        view.error("disable", "a test is given too", "disable switches the check off", "remove test, or disable")
+        view.warn("disable", "the test is ignored", "disable switches the check off", "remove test, or disable")
     config = HealthConfig(test=["NONE"] if disabled else test)
     for key in ("interval", "timeout", "start_period", "start_interval"):
-        minimum = 1 if key in ("interval", "timeout", "start_interval") else 0
-        value = view.duration_ms(key, minimum)
-        if value is not None:
+        # Zero means "inherit from the image", as in Docker.
+        if value := view.duration_ms(key):
             setattr(config, f"{key}_ms", value)
-    retries = view.integer("retries", 1, 1_000_000)
-    if retries is not None:
+    if retries := view.integer("retries", 0, 2**31 - 1):
         config.retries = retries
     return config
 
@@ -442,11 +451,14 @@ def _health_test(view: View) -> list[str]:
     words = view.words("test")
     if isinstance(node, ListNode) and words:
         if words[0] not in ("CMD", "CMD-SHELL", "NONE"):
-            view.error("test", f"a list begins with CMD, CMD-SHELL or NONE, not {words[0]!r}", "", "put CMD before it")
-        elif words[0] == "CMD-SHELL" and len(words) != 2:
-            view.error("test", "CMD-SHELL takes one text", f"{len(words) - 1} are given", "use CMD for a list of words")
-        elif words[0] == "CMD" and len(words) < 2:
-            view.error("test", "CMD needs a command", "nothing stands behind it")
+            why = f"a list begins with CMD, CMD-SHELL or NONE, not {words[0]!r}"
+            view.warn("test", "no health check runs, as in Swarm", why, "put CMD before it")
+            return ["NONE"]
+        if words[0] == "CMD-SHELL" and len(words) > 2:
+            why = "the other words become the shell's $0, $1 and so on, as in Docker"
+            view.warn("test", f"the shell runs only {words[1]!r}", why, "use CMD for a list of words")
+        elif words[0] != "NONE" and len(words) < 2:
+            view.error("test", f"{words[0]} needs a command", "nothing stands behind it")
     return words
 
 
@@ -463,7 +475,9 @@ def read_log_options(view: View) -> tuple[str, Mapping[str, str]] | None:
     options = {}
     table = view.view("options")
     for name, value in view.label_pairs("options").items():
-        if name == "max-size":
+        if value in ("", "-1"):
+            table.warn(name, "has no effect", "the default applies")
+        elif name == "max-size":
             size = table.size_bytes(name, 1)
             if size is not None:
                 options[name] = str(size)

@@ -22,6 +22,8 @@ def read_devices(service: View) -> list[DeviceMapping]:
             words = [source, view.text("target") or source, view.text("permissions") or "rwm"]
         elif isinstance(node, ScalarNode):
             words = node.text.split(":")
+            if len(words) == 2 and words[1] and set(words[1]) <= set("rwm"):
+                words.insert(1, words[0])
         else:
             continue
         host = words[0]
@@ -29,7 +31,7 @@ def read_devices(service: View) -> list[DeviceMapping]:
         permissions = words[2] if len(words) > 2 else "rwm"
         if len(words) > 3 or not host.startswith("/") or not container.startswith("/"):
             why = "it is HOST[:CONTAINER[:rwm]] with absolute paths"
-            service.report.error(node.mark, path, f"{':'.join(words)!r} is no device", why, "write /dev/fuse")
+            service.report.warn(node.mark, path, f"{':'.join(words)!r} is ignored, as in Swarm", why, "write /dev/fuse")
         elif not permissions or set(permissions) - set("rwm"):
             why = "they are r, w and m"
             service.report.error(node.mark, path, f"{permissions!r} are no permissions", why, "write rwm")

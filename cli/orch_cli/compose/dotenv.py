@@ -11,11 +11,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from orch_cli.compose.interpolation import InterpolationError, Variables, substitute
+from orch_cli.compose.interpolation import InterpolationError, RequiredVariableError, Variables, substitute
+from orch_cli.compose.nodes import Mark
+from orch_cli.compose.report import Report
 
 MAX_BYTES: Final = 1024 * 1024
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.\-]*")
-_ASSIGNMENT = re.compile(r"[ \t]*(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_.\-]*)[ \t]*(?:([=:])[ \t]*)?")
+_ASSIGNMENT = re.compile(r"[ \t]*(?:export[ \t]+)?([\w.\[\]-]+)[ \t]*(?:([=:])[ \t]*)?")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "\\": "\\", '"': '"', "$": "$$"}
 
 
@@ -42,11 +43,14 @@ def parse_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | Non
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     result: dict[str, str | None] = {}
-    position = 0
+    known = dict(outside)
+    position = counted = 0
+    line_number = 1
     while position < len(text):
         end = text.find("\n", position)
         end = len(text) if end < 0 else end
-        line_number = text.count("\n", 0, position) + 1
+        line_number += text.count("\n", counted, position)
+        counted = position
         stripped = text[position:end].strip()
         if not stripped or stripped.startswith("#"):
             position = end + 1
@@ -63,14 +67,35 @@ def parse_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | Non
             continue
         value, position = _read_value(text, match.end(), line_number)
         if value.kind != "single":
-            known = {**{key: item for key, item in result.items() if item is not None}, **outside}
             try:
                 result[name] = substitute(value.text, Variables(known))
             except InterpolationError as error:
                 raise EnvFileError(line_number, error.what, error.hint) from error
         else:
             result[name] = value.text
+        if name not in outside:
+            known[name] = result[name] or ""
     return result
+
+
+def parse_either_dialect(text: str, outside: Mapping[str, str], file: str, report: Report) -> dict[str, str | None]:
+    """Reads Compose's dialect, and falls back to that of ``docker stack deploy`` with a warning.
+
+    Raises:
+        EnvFileError: the file is valid in neither dialect, or a required variable is not set.
+    """
+    try:
+        return parse_env_file(text, outside)
+    except EnvFileError as error:
+        if isinstance(error.__cause__, RequiredVariableError):
+            raise
+        try:
+            values = parse_raw_env_file(text, outside)
+        except EnvFileError:
+            raise error from None
+        why = "the whole file is read as docker stack deploy reads it, with quotes and $ as part of the values"
+        report.warn(Mark(file, error.line), "", "this line is not valid in Compose's env file format", why, error.hint)
+        return values
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +115,8 @@ def _read_value(text: str, position: int, line_number: int) -> tuple[_Value, int
                 characters.append(_ESCAPES.get(text[index + 1], "\\" + text[index + 1]))
                 index += 2
                 continue
+            if text.startswith("\\'", index):
+                index += 1
             characters.append(text[index])
             index += 1
         if index >= len(text):

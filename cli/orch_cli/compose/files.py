@@ -66,7 +66,7 @@ def read_mounts(service: View, project: Project) -> list[Mount]:
         if mount is not None:
             _add(mounts, mount, node, path, seen=seen, project=project)
     for node, path in service.items("tmpfs"):
-        if isinstance(node, ScalarNode):
+        if isinstance(node, ScalarNode) and node.text:
             mount = _tmpfs(node, path, project)
             if mount is not None:
                 _add(mounts, mount, node, path, seen=seen, project=project)
@@ -84,10 +84,13 @@ def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict
         )
         return
     if target in seen:
-        project.report.error(
-            node.mark, path, f"the target {target} is used twice", f"{seen[target]} has it too", "remove one"
-        )
-        return
+        # Compose keeps the last entry of `volumes`. Swarm ignores `tmpfs`, so that never hides a volume.
+        keep_first = mount.type == MOUNT_TYPE_TMPFS
+        why = f"{path if keep_first else seen[target]} is ignored"
+        project.report.warn(node.mark, path, f"the target {target} is used twice", why, "remove one")
+        if keep_first:
+            return
+        mounts[:] = [other for other in mounts if other.target != target]
     seen[target] = path
     mount.target = target
     mounts.append(mount)
@@ -222,9 +225,7 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
                 options.options.append(word)
             else:
                 hint = nearest(name, _TMPFS_FLAGS | _TMPFS_VALUES)
-                project.report.error(
-                    node.mark, path, f"the option {word!r} is unknown", "tmpfs has no such option", hint
-                )
+                project.report.warn(node.mark, path, f"the option {word!r} is unknown", "it is ignored", hint)
         except ValueError as error:
             project.report.error(node.mark, path, f"the option {word!r} cannot be read", str(error))
     return Mount(type=MOUNT_TYPE_TMPFS, target=target, read_only=read_only, tmpfs=options)

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from orch_cli.compose.encoding import valid_text
 from orch_cli.compose.nodes import ListNode, MapNode, Node, ScalarNode
 from orch_cli.compose.report import Report
 
@@ -28,6 +29,10 @@ class InterpolationError(Exception):
     def __init__(self, what: str, why: str = "", hint: str = "") -> None:
         super().__init__(what)
         self.what, self.why, self.hint = what, why, hint
+
+
+class RequiredVariableError(InterpolationError):
+    """The variable of ``${NAME:?message}`` has no value."""
 
 
 @dataclass(slots=True)
@@ -58,10 +63,15 @@ def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: 
         raise InterpolationError("variables are nested too deeply", f"more than {MAX_NESTING} levels")
     parts: list[str] = []
     position = start
+    open_braces = length = 0
     while position < len(text):
         character = text[position]
         if nested and character == "}":
-            return "".join(parts), position
+            # A default may hold balanced braces: JSON, or a placeholder such as {{.Node.ID}}.
+            if not open_braces or text.find("}", position + 1) < 0:
+                return "".join(parts), position
+            open_braces -= 1
+        open_braces += character == "{"
         if character != "$":
             parts.append(character)
             position += 1
@@ -79,7 +89,8 @@ def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: 
         else:
             parts.append("$")
             position += 1
-        if sum(map(len, parts[-1:])) > MAX_TEXT:
+        length += len(parts[-1])
+        if length > MAX_TEXT:
             raise InterpolationError("the text is too long once variables are replaced")
     if nested:
         raise InterpolationError(
@@ -124,7 +135,7 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
         return ("" if missing else argument), end + 1
     if missing and variables.enforce:
         state = "is not set" if value is None else "is empty"
-        raise InterpolationError(
+        raise RequiredVariableError(
             f"the variable {name} {state}",
             argument or "the file requires it",
             f"set it in the environment or in .env: {name}=…",
@@ -153,7 +164,7 @@ def _interpolate_scalar(
         return node
     variables = Variables(values)
     try:
-        text = substitute(node.value, variables)
+        text = valid_text(substitute(node.value, variables), node.mark, path, report)
     except InterpolationError as error:
         report.error(node.mark, path, error.what, error.why, error.hint)
         return ScalarNode(node.value, node.text, node.mark, node.tag)

@@ -2,38 +2,25 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from orch_cli.compose.check import check_file
-from orch_cli.compose.dotenv import EnvFileError, parse_env_file
-from orch_cli.compose.extends import Extending
+from orch_cli.compose.encoding import replace_invalid
 from orch_cli.compose.interpolation import interpolate
-from orch_cli.compose.merge import merge_files
 from orch_cli.compose.nodes import MapNode, Mark, Node, is_null
+from orch_cli.compose.relations import read_relations
 from orch_cli.compose.report import ComposeError, Problem, Report, nearest
+from orch_cli.compose.sources import SourceFile, SourceReader
 from orch_cli.compose.stack_name import folder_stack_name, stack_name_problem
 from orch_cli.compose.view import View
-from orch_cli.compose.yaml_reader import read_yaml
-from orch_proto import defaults
 
 if TYPE_CHECKING:
     from orch_cli.build.wish import Build
     from orch_cli.compose.project import ReadFile
     from orch_proto.specs_pb2 import StackSpec
 
-DOTENV: Final = ".env"
-_DOTENV_BYTES: Final = 1024 * 1024
-
-
-@dataclass(frozen=True, slots=True)
-class SourceFile:
-    """One stack file: the name that messages show, and its text."""
-
-    name: str
-    text: str
+__all__ = ["LoadedStack", "Model", "Options", "SourceFile", "build_stack", "load_model", "load_stack", "read_from_disk"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,36 +76,15 @@ def load_model(files: Sequence[SourceFile], options: Options, read_file: ReadFil
         ComposeError: with every problem found.
     """
     report = Report()
-    variables = _variables(options, read_file, report)
-    raw = [root for file in files if (root := _read(file, report)) is not None]
+    reader = SourceReader(read_file, report)
+    variables = reader.variables(options.folder, options.env_files, options.environment)
+    raw = [root for file in files if (root := reader.parse(file)) is not None]
     report.raise_if_problems()
     if not raw:
         raise ComposeError([Problem(None, "", "no stack file is given", "", "name one, or give it with -c")])
     name = _stack_name(raw, options, variables, report)
     variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
-    warned: set[str] = set()
-
-    def check(root: MapNode) -> MapNode:
-        replaced = interpolate(root, variables, "", report, warned)
-        assert isinstance(replaced, MapNode)
-        check_file(replaced, report)
-        return replaced
-
-    def read_other(path: str, mark: Mark, where: str) -> MapNode | None:
-        try:
-            text = read_file(path, defaults.STACK_FILE_BYTES).decode("utf-8")
-        except (OSError, UnicodeDecodeError) as error:
-            report.error(mark, where, f"the file {path} cannot be read", str(error), "paths start beside the file")
-            return None
-        root = _read(SourceFile(path, text), report)
-        return check(root) if root is not None else None
-
-    roots = [check(root) for root in raw]
-    report.raise_if_problems()
-    extending = Extending(options.folder, read_other, report)
-    roots = [extending.resolve(root) for root in roots]
-    report.raise_if_problems()
-    merged = _active_services(merge_files(roots), options.profiles, report)
+    merged = _active_services(reader.combine(raw, options.folder, variables), options.profiles, report)
     report.raise_if_problems()
     return Model(name, merged, options.folder, variables, tuple(report.warnings))
 
@@ -130,11 +96,15 @@ def load_stack(files: Sequence[SourceFile], options: Options, read_file: ReadFil
         ComposeError: with every problem found.
     """
     model = load_model(files, options, read_file)
-    return build_stack(model, "\n---\n".join(file.text for file in files), read_file)
+    return build_stack(model, "\n---\n".join(replace_invalid(file.text) for file in files), read_file)
 
 
-def build_stack(model: Model, source: str, read_file: ReadFile = read_from_disk) -> LoadedStack:
+def build_stack(
+    model: Model, source: str, read_file: ReadFile = read_from_disk, *, check_only: bool = False
+) -> LoadedStack:
     """Turns a merged model into the stack's specs.
+
+    With ``check_only``, a secret or config whose content is unavailable is a warning. Do not deploy the result.
 
     Raises:
         ComposeError: with every problem found.
@@ -147,15 +117,16 @@ def build_stack(model: Model, source: str, read_file: ReadFile = read_from_disk)
 
     report = Report(warnings=list(model.warnings))
     root = View(model.root, "", report)
-    project = projects.Project(model.name, model.folder, model.variables, read_file, report)
+    project = projects.Project(model.name, model.folder, model.variables, read_file, report, check_only=check_only)
     networks = projects.read_networks(root, project)
     volumes = projects.read_volumes(root, project)
     secrets = projects.read_secrets(root, project)
     configs = projects.read_configs(root, project)
     spec = StackSpec(name=model.name, secrets=secrets, configs=configs)
     builds = []
+    relations = read_relations(root)
     for key, view in sorted(root.named("services"), key=lambda pair: pair[0]):
-        service, build = read_service(key, view, root, project)
+        service, build = read_service(key, view, root, project, relations)
         spec.services.append(service)
         if build is not None:
             builds.append(build)
@@ -184,49 +155,16 @@ def _check_names(spec: StackSpec, report: Report) -> None:
         ("config", spec.configs),
         ("volume", spec.volumes),
     ):
-        seen = set()
-        for item in items:
-            name = item.annotations.name
-            if name in seen:
+        # Several keys may name one object, as long as they agree about it.
+        seen: dict[str, bytes] = {}
+        for index in reversed(range(len(items))):
+            name, content = items[index].annotations.name, items[index].SerializeToString(deterministic=True)
+            if name not in seen:
+                seen[name] = content
+            elif seen[name] == content:
+                del items[index]
+            else:
                 report.error(None, f"{kind}s", f"two of them have the name {name!r}", "", "give one another name:")
-            seen.add(name)
-
-
-def _read(file: SourceFile, report: Report) -> MapNode | None:
-    if len(file.text) > defaults.STACK_FILE_BYTES:
-        report.error(
-            Mark(file.name, 1),
-            "",
-            "the file is too large",
-            f"the limit is {defaults.STACK_FILE_BYTES} bytes",
-            "is it a stack file?",
-        )
-        return None
-    return read_yaml(file.text, file.name, report)
-
-
-def _variables(options: Options, read_file: ReadFile, report: Report) -> dict[str, str]:
-    """The client's environment, and below it ``--env-file`` or ``.env``."""
-    files = list(options.env_files)
-    if not files:
-        path = os.path.join(options.folder, DOTENV)
-        try:
-            files = [SourceFile(path, read_file(path, _DOTENV_BYTES).decode("utf-8"))]
-        except (FileNotFoundError, NotADirectoryError):
-            files = []
-        except (OSError, UnicodeDecodeError) as error:
-            report.error(
-                Mark(path, 1), "", "the file cannot be read", str(error), "it gives the stack file's variables"
-            )
-    values: dict[str, str] = {}
-    for file in files:
-        try:
-            read = parse_env_file(file.text, {**values, **options.environment})
-        except EnvFileError as error:
-            report.error(Mark(file.name, error.line), "", error.what, "", error.hint)
-            continue
-        values.update({name: value for name, value in read.items() if value is not None})
-    return {**values, **options.environment}
 
 
 def _stack_name(roots: list[MapNode], options: Options, variables: Mapping[str, str], report: Report) -> str:
@@ -250,11 +188,10 @@ def _stack_name(roots: list[MapNode], options: Options, variables: Mapping[str, 
 
 def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:
     """The file without the services whose profiles are not active; says once which were left out."""
-    services = root.entries.get("services")
-    if not isinstance(services, MapNode):
-        report.error(
-            root.mark, "services", "there are no services", "a stack is made of them", "add one below `services:`"
-        )
+    top = View(root, "", report)
+    services = top.view("services").node
+    if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
+        top.warn("services", "there are no services", "only secrets and configs are created, as in Swarm")
         return root
     kept: dict[str, Node] = {}
     known: set[str] = set()
@@ -271,7 +208,7 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
                 "add image: name:tag",
             )
             continue
-        wanted = View(node, f"services.{key}", report).words("profiles")
+        wanted = View(node, f"services.{key}", report).unique_words("profiles")
         known.update(wanted)
         if not wanted or "*" in profiles or profiles & set(wanted):
             kept[key] = node

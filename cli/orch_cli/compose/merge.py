@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from orch_cli.compose.attributes import SERVICE, TOP, Attribute, Merge, Shape, Table, find
 from orch_cli.compose.nodes import ListNode, MapNode, Node, ScalarNode, is_null
-from orch_cli.compose.short_forms import parse_ports, parse_volume
+from orch_cli.compose.short_forms import parse_ports, parse_volume, split_extra_host
 from orch_cli.compose.yaml_reader import OVERRIDE, RESET
 
 _PLAIN = Attribute(next(iter(TOP.values())).support, Shape.ANY)
@@ -67,18 +67,20 @@ def _merge_table(base: MapNode, later: MapNode, table: Table | None) -> MapNode:
 
 def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Node:  # noqa: PLR0911 - one return per rule
     if later.tag == OVERRIDE or attribute.merge is Merge.REPLACE or is_null(base):
-        return later
+        return _drop_reset(later) if isinstance(later, MapNode) else later
     if attribute.merge is Merge.BY_TARGET:
         return _merge_entries(base, later, _target_key)
     if attribute.merge is Merge.BY_PORT:
         return _merge_entries(base, later, _port_key)
     if attribute.merge is Merge.LOGGING and _driver(base) != _driver(later) and _driver(later) is not None:
-        return later
+        return _drop_reset(later) if isinstance(later, MapNode) else later
     shape = attribute.shape
     if key == "build":
         base, later = _as_context(base), _as_context(later)
-    if Shape.PAIRS in shape and Shape.LIST in shape:
-        base, later = _as_pairs(base), _as_pairs(later)
+    if key == "extra_hosts":
+        base, later = _as_hosts(base), _as_hosts(later)
+    elif Shape.PAIRS in shape and Shape.LIST in shape:
+        base, later = as_pairs(base), as_pairs(later)
     elif Shape.NAMED in shape and Shape.LIST in shape:
         base, later = _as_names(base), _as_names(later)
     if isinstance(base, MapNode) and isinstance(later, MapNode):
@@ -178,7 +180,7 @@ def _as_context(node: Node) -> Node:
     return node
 
 
-def _as_pairs(node: Node) -> Node:
+def as_pairs(node: Node) -> Node:
     """A list of ``NAME=value`` as a mapping."""
     if not isinstance(node, ListNode):
         return node
@@ -203,3 +205,15 @@ def _as_names(node: Node) -> Node:
             entries[item.text] = ScalarNode(None, "", item.mark)
             marks[item.text] = item.mark
     return MapNode(entries, node.mark, marks)
+
+
+def _as_hosts(node: Node) -> Node:
+    """Converts a list of ``name:address`` to a mapping from names to lists of addresses."""
+    if not isinstance(node, ListNode):
+        return node
+    hosts: dict[str, ListNode] = {}
+    for item in node.items:
+        if isinstance(item, ScalarNode):
+            name, address = split_extra_host(item.text)
+            hosts.setdefault(name, ListNode([], item.mark)).items.append(ScalarNode(address, address, item.mark))
+    return MapNode(dict(hosts), node.mark)

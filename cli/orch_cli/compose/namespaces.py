@@ -19,7 +19,11 @@ def read_namespaces(service: View, spec: ContainerSpec) -> None:
             continue
         if text != "host":
             why = "tasks may be on different nodes, so that none can join another's"
-            service.error(key, f"{text!r} is not possible", why, f"write host, or leave {key} out")
+            hint = f"write host, or leave {key} out"
+            if key in ("pid", "ipc"):
+                service.warn(key, f"{text!r} is ignored, as in Swarm", why, hint)
+            else:
+                service.error(key, f"{text!r} is not possible", why, hint)
         else:
             setattr(spec.namespaces, key, "host")
     if spec.namespaces.uts == "host" and (service.has("hostname") or service.has("domainname")):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Final
 
-from orch_cli.compose.nodes import ListNode, MapNode, ScalarNode
+from orch_cli.compose.nodes import MapNode, ScalarNode
 from orch_cli.compose.project import DEFAULT_NETWORK, Project
 from orch_cli.compose.report import nearest
 from orch_cli.compose.short_forms import PROTOCOLS, Port, check_address, pair_ports, parse_port_range, parse_ports
@@ -37,33 +37,45 @@ def predefined_network(service: View, project: Project) -> str:
     Either is asked for by ``network_mode``, or, as in Swarm, by an external network of that name.
     """
     mode = service.text("network_mode")
-    if mode is not None:
+    if mode is not None and not any(service.named("networks")):
         return mode if mode in (HOST, NONE) else ""
     items = (project.networks.get(name) for name, _ in service.named("networks"))
     return next((item.name for item in items if item is not None and item.external and item.name in (HOST, NONE)), "")
 
 
 def _check_alone(service: View, predefined: str) -> None:
-    """The node's network, or none, goes with no other and with no published ports."""
+    """The node's network, or none, excludes other networks and makes published ports pointless."""
     if len(list(service.named("networks"))) > 1:
         service.error("networks", f"the network {predefined} goes together with no other", "", "remove the others")
     if service.has("ports"):
         why = "the task listens on the node's own addresses" if predefined == HOST else "nothing reaches the task"
-        service.error("ports", f"does not go together with the network {predefined}", why, "remove one of them")
+        service.warn("ports", f"ignored with the network {predefined}", why, "remove one of them")
+
+
+def _network_of_mode(service: View, project: Project) -> str:
+    """Returns the key of the network that a service without ``networks`` joins, and warns if its mode is ignored."""
+    mode = service.text("network_mode")
+    if mode is None:
+        return DEFAULT_NETWORK
+    ignored = f"{mode!r} is ignored, as in Swarm"
+    if any(service.named("networks")):
+        service.warn("network_mode", ignored, "networks is set too", "remove one of them")
+    elif mode.startswith(("service:", "container:")):
+        other = mode.partition(":")[2]
+        why = f"the service joins the default network, and its traffic does NOT go through {other}"
+        service.warn("network_mode", ignored, why, f"connect to {other} by name instead of localhost")
+    elif mode not in (HOST, NONE, "bridge", "default"):
+        for key, item in project.networks.items():
+            if mode in (key, item.name):
+                return key
+        hint = f"to join an existing network, add `networks: {{{mode}: {{external: true}}}}` at the top level"
+        service.warn("network_mode", ignored, "the file has no such network, so the default network is used", hint)
+    return DEFAULT_NETWORK
 
 
 def read_attachments(service: View, key: str, project: Project, aliases: list[str]) -> list[NetworkAttachmentConfig]:
     """The networks of a service; without any it is on the stack's default network. ``aliases`` go on each."""
-    mode = service.text("network_mode")
-    if mode is not None and service.has("networks"):
-        service.error("network_mode", "does not go together with networks", "", "remove one of them")
-    elif mode not in (None, HOST, NONE, "bridge", "default"):
-        service.error(
-            "network_mode",
-            f"{mode!r} is not supported",
-            "a task has a network namespace of its own",
-            "write host or none, or remove it and use networks",
-        )
+    fallback = _network_of_mode(service, project)
     predefined = predefined_network(service, project)
     if predefined:
         _check_alone(service, predefined)
@@ -83,18 +95,15 @@ def read_attachments(service: View, key: str, project: Project, aliases: list[st
         result.append(
             NetworkAttachmentConfig(
                 target=item.name,
-                aliases=list(dict.fromkeys([*common, *view.words("aliases")])),
+                aliases=list(dict.fromkeys([*common, *view.unique_words("aliases")])),
                 ipv4_address=_fixed_address(view, "ipv4_address", service, project, name),
                 ipv6_address=_fixed_address(view, "ipv6_address", service, project, name),
-                interface_name=view.text("interface_name") or "",
                 priority=view.integer("priority", -(2**31), 2**31 - 1) or 0,
             )
         )
-    if not service.has("networks") or (
-        isinstance(service.get("networks"), ListNode | MapNode) and not list(service.named("networks"))
-    ):
-        project.used_networks.add(DEFAULT_NETWORK)
-        result.append(NetworkAttachmentConfig(target=project.networks[DEFAULT_NETWORK].name, aliases=common))
+    if not result:
+        project.used_networks.add(fallback)
+        result.append(NetworkAttachmentConfig(target=project.networks[fallback].name, aliases=common))
     return sorted(result, key=lambda attachment: (-attachment.priority, attachment.target))
 
 
@@ -110,22 +119,17 @@ def _fixed_address(view: View, key: str, service: View, project: Project, networ
         return ""
     deploy = service.view("deploy")
     replicas = "one on every node" if deploy.text("mode") in ("global", "global-job") else deploy.integer("replicas")
-    if replicas not in (None, 1):
-        view.error(
-            key,
-            "a fixed address needs one replica",
-            f"the service has {replicas}",
-            "remove it, names resolve",
-        )
     item = project.networks[network]
-    if not item.external and version not in item.subnets:
-        view.error(
-            key,
-            "a fixed address needs a subnet",
-            f"the network {network} has no {name} one of its own",
-            f"add ipam.config with one to networks.{network}",
-        )
-    return address
+    if replicas not in (None, 0, 1):
+        why = f"a fixed address needs one replica, and the service has {replicas}"
+        hint = "remove it, and use the service's name"
+    elif not item.external and version not in item.subnets:
+        why = f"a fixed address needs a subnet, and the network {network} has no {name} one"
+        hint = f"add ipam.config with one to networks.{network}"
+    else:
+        return address
+    view.warn(key, "ignored, as in Swarm", why, hint)
+    return ""
 
 
 def read_endpoint(service: View, deploy: View, project: Project) -> EndpointSpec:
@@ -136,7 +140,9 @@ def read_endpoint(service: View, deploy: View, project: Project) -> EndpointSpec
         mode=ENDPOINT_MODE_DNSRR if (mode or "").lower() == "dnsrr" else ENDPOINT_MODE_VIP,
         proxy_protocol=_PROXY_VERSION.get(proxy_protocol or "", 0),
     )
-    seen: dict[tuple[int, int, str], str] = {}
+    if predefined_network(service, project):
+        return spec
+    seen: dict[tuple[int, int, str], tuple[PortConfig, str]] = {}
     for node, path in service.items("ports"):
         if isinstance(node, MapNode):
             ports = _long(View(node, path, project.report))
@@ -144,18 +150,21 @@ def read_endpoint(service: View, deploy: View, project: Project) -> EndpointSpec
             ports = _short(node, path, project)
         else:
             ports = []
+        project.budget.spend(len(ports), node.mark, "ports")
         for port in ports:
             key = (port.published_port, port.protocol, port.host_ip)
             if port.published_port and key in seen:
+                if seen[key][0] == port:
+                    continue
                 project.report.error(
                     node.mark,
                     path,
                     f"the port {port.published_port} is published twice",
-                    f"{seen[key]} has it too",
+                    f"{seen[key][1]} has it too",
                     "remove one",
                 )
                 continue
-            seen[key] = path
+            seen[key] = (port, path)
             if port.mode == PUBLISH_MODE_INGRESS and spec.mode == ENDPOINT_MODE_DNSRR:
                 project.report.error(
                     node.mark,

@@ -44,6 +44,7 @@ _ACTIONS: Final = {
 }
 _ORDERS: Final = {"stop-first": UPDATE_ORDER_STOP_FIRST, "start-first": UPDATE_ORDER_START_FIRST}
 _CPUSET = re.compile(r"\d{1,4}(-\d{1,4})?(,\d{1,4}(-\d{1,4})?)*")
+_SPREAD = re.compile(r"(?:node|engine)\.labels\..+|node\.(?:id|hostname)")
 _CONSTRAINT = re.compile(r"\s*([A-Za-z][A-Za-z0-9_.\-/]*)\s*(==|!=)\s*(\S.*?)\s*")
 _CONSTRAINT_KEYS: Final = (
     "node.id",
@@ -134,11 +135,11 @@ def read_resources(service: View, deploy: View) -> ResourceRequirements | None:
     _check_amounts(reserved, result.reservations.nano_cpus, result.reservations.memory_bytes, service)
     limit, reservation = result.limits, result.reservations
     if limit.memory_bytes and reservation.memory_bytes > limit.memory_bytes:
-        reserved.error(
+        reserved.warn(
             "memory", "more memory is reserved than allowed", f"{reservation.memory_bytes} > {limit.memory_bytes} bytes"
         )
     if limit.nano_cpus and reservation.nano_cpus > limit.nano_cpus:
-        reserved.error("cpus", "more CPUs are reserved than allowed")
+        reserved.warn("cpus", "more CPUs are reserved than allowed")
     if limit.nano_cpus and (limit.cpu_quota_us or limit.cpu_period_us):
         service.error(
             "cpu_quota", "cpus and cpu_quota say the same thing", "only one can hold", "remove cpu_quota and cpu_period"
@@ -228,7 +229,7 @@ def read_restart(service: View, deploy: View) -> RestartPolicy | None:
 
 def _old_restart(service: View) -> RestartPolicy | None:
     node = service.scalar("restart")
-    if node is None:
+    if node is None or not node.text:
         return None
     if node.value is False:
         return RestartPolicy(condition=RESTART_CONDITION_NONE)
@@ -244,10 +245,13 @@ def read_update(view: View, *, rollback: bool) -> UpdateConfig | None:
     """``update_config`` or ``rollback_config``; None: the defaults."""
     if not view:
         return None
-    actions = tuple(word for word in _ACTIONS if not rollback or word != "rollback")
+    action = view.choice("failure_action", tuple(_ACTIONS)) or "pause"
+    if rollback and action == "rollback":
+        view.warn("failure_action", "rollback is read as pause", "a failed rollback is not rolled back, as in Swarm")
+        action = "pause"
     config = UpdateConfig(
         delay_ms=view.duration_ms("delay") or 0,
-        failure_action=_ACTIONS[view.choice("failure_action", actions) or "pause"],
+        failure_action=_ACTIONS[action],
         max_failure_ratio=view.real("max_failure_ratio", 0, 1) or 0.0,
         order=_ORDERS[view.choice("order", tuple(_ORDERS)) or "stop-first"],
     )
@@ -276,14 +280,15 @@ def read_placement(service: View, deploy: View) -> Placement | None:
             result.constraints.append(constraint)
     for node, path in view.items("preferences"):
         spread = View(node, path, view.report).text("spread") or ""
-        if not spread.lower().startswith(_SPREAD_KEYS):
-            view.report.error(
+        if not _SPREAD.fullmatch(spread):
+            view.report.warn(
                 node.mark,
                 path,
-                f"{spread!r} cannot be spread over",
+                f"spreading over {spread!r} has no effect, as in Swarm",
                 f"known: {', '.join(_SPREAD_KEYS)}…",
                 "write spread: node.labels.zone",
             )
+            continue
         result.preferences.append(PlacementPreference(spread_descriptor=spread))
     platform = service.text("platform")
     if platform is not None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from orch_cli.compose.budget import Budget
 from orch_cli.compose.nodes import MapNode, ScalarNode
 from orch_cli.compose.report import Report
 from orch_cli.compose.view import View
@@ -57,6 +58,9 @@ class Project:
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
+    #: The stack is only checked, so secrets and configs need not be available.
+    check_only: bool = False
+    budget: Budget = field(default_factory=Budget)
 
     def path(self, text: str) -> str:
         """A path of the file as an absolute one: beside the first file, ``~`` from HOME."""
@@ -104,6 +108,12 @@ def _reject_with_external(view: View, item: Item, keys: tuple[str, ...]) -> None
             )
 
 
+def _warn_if_set(view: View, keys: tuple[str, ...]) -> None:
+    """Names the settings of an external object that Swarm ignores."""
+    for key in filter(view.has, keys):
+        view.warn(key, "has no effect together with external", "an external object is used as it is")
+
+
 # ---- networks ----------------------------------------------------------------------------------------
 
 
@@ -124,7 +134,9 @@ def read_networks(root: View, project: Project) -> dict[str, NetworkSpec]:
 
 
 def _network_spec(view: View, item: Item, project: Project) -> NetworkSpec:
-    _reject_with_external(view, item, ("driver_opts", "ipam", "internal", "labels"))
+    if item.external:
+        _warn_if_set(view, ("driver_opts", "ipam", "internal", "labels"))
+        return NetworkSpec(annotations=Annotations(name=item.name))
     spec = NetworkSpec(
         annotations=Annotations(name=item.name, labels=project.labels(item.labels)),
         driver="overlay",
@@ -140,7 +152,7 @@ def _network_spec(view: View, item: Item, project: Project) -> NetworkSpec:
         )
     elif driver in DIRECT_DRIVERS:
         spec.driver = driver
-    elif driver not in (None, "overlay") and not item.external:
+    elif driver not in (None, "overlay"):
         view.error(
             "driver",
             f"the driver {driver!r} is not supported",
@@ -215,7 +227,7 @@ def _network_text(view: View, key: str) -> str:
     if text is None:
         return ""
     try:
-        network = ipaddress.ip_network(text)
+        network = ipaddress.ip_network(text, strict=False)
     except ValueError as error:
         view.error(key, f"{text!r} is no network", str(error), "write it as 10.0.9.0/24 or fd00:9::/64")
         return ""
@@ -325,10 +337,10 @@ def _stored(view: View, key: str, project: Project, limit: int, sources: tuple[s
     item = _item(view, key, project.stack)
     if len(item.name) > defaults.SECRET_NAME_LENGTH:
         view.error("name", f"the name {item.name!r} is too long", f"at most {defaults.SECRET_NAME_LENGTH} characters")
-    _reject_with_external(view, item, (*sources, "labels", "template_driver"))
     if item.external:
+        _warn_if_set(view, (*sources, "labels", "template_driver"))
         return item, None
-    given = [source for source in sources if view.has(source)]
+    given = [source for source in sources if view.get(source) is not None]
     if len(given) != 1:
         what = "more than one source is given" if given else "no source is given"
         view.error(given[1] if given else "", what, "", f"give one of {', '.join(sources)} or external: true")
@@ -341,20 +353,25 @@ def _stored(view: View, key: str, project: Project, limit: int, sources: tuple[s
 
 
 def _read_source(view: View, source: str, project: Project, limit: int) -> bytes | None:
-    text = view.text(source, empty=source == "content")
+    text = view.text(source, empty=True)
     if text is None:
         return None
     if source == "content":
         return text.encode()
-    if source == "environment":
-        value = project.variables.get(text)
-        if value is None:
-            view.error(
-                source, f"the variable {text} is not set", "its value is the content", f"set {text} in the environment"
-            )
-            return None
-        return value.encode()
-    return read_file(view, source, project.path(text), project, limit)
+    unavailable = view.warn if project.check_only else view.error
+    if not text:
+        unavailable(source, "the value is empty", "a deploy needs it")
+    elif source == "environment":
+        if text in project.variables:
+            return project.variables[text].encode("utf-8", "surrogateescape")
+        unavailable(source, f"the variable {text} is not set", "its value is the content", "set it before you deploy")
+    else:
+        try:
+            return project.read_file(project.path(text), limit)
+        except OSError as error:
+            hint = "a deploy needs it; paths are relative to the folder of the first file"
+            unavailable(source, f"cannot read {project.path(text)}", error.strerror or str(error), hint)
+    return None
 
 
 def read_file(view: View, key: str, path: str, project: Project, limit: int) -> bytes | None:

@@ -44,16 +44,25 @@ class Report:
     warnings: list[Problem] = field(default_factory=list)
 
     def error(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
-        """Adds a problem; the same one twice (through an alias, say) counts once."""
+        """Adds a problem; the same one twice (through an alias, say) counts once.
+
+        Raises:
+            ComposeError: there are `MAX_PROBLEMS` now, so loading stops.
+        """
         problem = Problem(mark, path, what, why, hint)
-        if len(self.problems) < MAX_PROBLEMS and problem not in self.problems:
+        if problem not in self.problems:
             self.problems.append(problem)
+        if len(self.problems) >= MAX_PROBLEMS:
+            self.raise_if_problems()
 
     def warn(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
         """Adds a warning."""
         warning = Problem(mark, path, what, why, hint)
-        if len(self.warnings) < MAX_PROBLEMS and warning not in self.warnings:
-            self.warnings.append(warning)
+        if len(self.warnings) > MAX_PROBLEMS or warning in self.warnings:
+            return
+        if len(self.warnings) == MAX_PROBLEMS:
+            warning = Problem(None, "", f"only the first {MAX_PROBLEMS} warnings are shown")
+        self.warnings.append(warning)
 
     def raise_if_problems(self) -> None:
         """Raises ``ComposeError`` when there is a problem, in the order of the files."""

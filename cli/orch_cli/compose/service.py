@@ -12,6 +12,7 @@ from orch_cli.compose.networking import read_attachments, read_endpoint
 from orch_cli.compose.nodes import MapNode
 from orch_cli.compose.policies import read_mode, read_placement, read_resources, read_restart, read_update
 from orch_cli.compose.project import IMAGE_LABEL, Project
+from orch_cli.compose.relations import Relations
 from orch_cli.compose.short_forms import check_reference
 from orch_cli.compose.view import View
 from orch_proto import defaults
@@ -20,7 +21,10 @@ from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
     DEPENDENCY_CONDITION_HEALTHY,
     DEPENDENCY_CONDITION_STARTED,
+    PUBLISH_MODE_HOST,
     RESTART_CONDITION_ON_FAILURE,
+    UPDATE_ORDER_START_FIRST,
+    UPDATE_ORDER_STOP_FIRST,
     Annotations,
     Dependency,
     LogDriver,
@@ -35,17 +39,19 @@ _CONDITIONS: Final = {
 }
 
 
-def read_service(key: str, view: View, root: View, project: Project) -> tuple[ServiceSpec, Build | None]:
+def read_service(
+    key: str, view: View, root: View, project: Project, relations: Relations
+) -> tuple[ServiceSpec, Build | None]:
     """The service under ``key``; problems go to the report, and what is returned is then of no use."""
     _check_key(key, view, project)
     deploy = view.view("deploy")
     build, image = _image(key, view, root, project)
     container = read_container(view, image, project)
-    aliases = _aliases(key, view, root)
+    aliases = [*view.unique_words("container_name"), *relations.aliases.get(key, ())]
     task = TaskSpec(
         container=container,
         resources=read_resources(view, deploy),
-        restart=read_restart(view, deploy) or _restart_of_the_awaited(key, root),
+        restart=read_restart(view, deploy) or _restart_of_the_awaited(key, relations),
         placement=read_placement(view, deploy),
         networks=read_attachments(view, key, project, aliases),
         disconnect_grace_ms=view.view("x-orch").duration_ms("disconnect_grace") or 0,
@@ -61,18 +67,30 @@ def read_service(key: str, view: View, root: View, project: Project) -> tuple[Se
         update=read_update(deploy.view("update_config"), rollback=False),
         rollback=read_update(deploy.view("rollback_config"), rollback=True),
         endpoint=read_endpoint(view, deploy, project),
-        depends_on=_dependencies(key, view, root, project),
+        depends_on=_dependencies(key, view, root, project, relations),
     )
+    _avoid_port_deadlock(deploy, spec)
     return spec, build
+
+
+def _avoid_port_deadlock(deploy: View, spec: ServiceSpec) -> None:
+    """Swarm accepts start-first for a global service with host ports, although such an update cannot finish."""
+    if not spec.mode.HasField("global") or all(port.mode != PUBLISH_MODE_HOST for port in spec.endpoint.ports):
+        return
+    for key, config in (("update_config", spec.update), ("rollback_config", spec.rollback)):
+        if config.order == UPDATE_ORDER_START_FIRST:
+            config.order = UPDATE_ORDER_STOP_FIRST
+            deploy.view(key).warn("order", "stop-first is used instead", "the old task holds the node's host ports")
 
 
 def _check_key(key: str, view: View, project: Project) -> None:
     full = f"{project.stack}_{key}"
-    if not _SERVICE_KEY.fullmatch(key):
+    if not _SERVICE_KEY.fullmatch(full):
         view.error(
             "",
             f"{key!r} cannot name a service",
-            "letters, digits, - and _, beginning and ending with a letter or digit",
+            "as in Swarm, a name has letters, digits, - and _, and ends with a letter or digit",
+            "rename it, and keep the old name in networks.<network>.aliases",
         )
     elif len(full) > defaults.SERVICE_NAME_LENGTH:
         view.error(
@@ -89,7 +107,9 @@ def _image(key: str, view: View, root: View, project: Project) -> tuple[Build | 
     image = view.text("image")
     node = view.get("build")
     if image is None and node is None:
-        if not view.has("image"):
+        if (scalar := view.scalar("image")) is not None and not scalar.text:
+            view.error("image", "the value is empty")
+        elif not view.has("image"):
             view.error(
                 "", "neither image nor build is given", "a service needs a program to run", "add image: name:tag"
             )
@@ -105,38 +125,15 @@ def _image(key: str, view: View, root: View, project: Project) -> tuple[Build | 
 # ---- names and dependencies --------------------------------------------------------------------------
 
 
-def _aliases(key: str, view: View, root: View) -> list[str]:
-    """Further names on each network: ``container_name``, and the alias part of other services' ``links``."""
-    aliases = []
-    name = view.text("container_name")
-    if name:
-        aliases.append(name)
-    for _, other in root.named("services"):
-        for word in other.words("links"):
-            target, colon, alias = word.partition(":")
-            if colon and target == key and alias:
-                aliases.append(alias)
-    return aliases
-
-
-def _dependencies(key: str, view: View, root: View, project: Project) -> list[Dependency]:
+def _dependencies(key: str, view: View, root: View, project: Project, relations: Relations) -> list[Dependency]:
     services = root.view("services").node.entries
     result = []
     for name, table in view.named("depends_on"):
         condition = table.choice("condition", tuple(_CONDITIONS)) or "service_started"
         required = table.boolean("required") is not False
-        if name == key:
-            table.error("", "a service cannot depend on itself", "", "remove it")
-        elif name not in services:
-            if not required:
-                continue
-            table.error(
-                "",
-                f"the service {name!r} is not there",
-                "it is not in the file, or its profile is not active",
-                "add it, or required: false",
-            )
-        elif condition == "service_healthy" and not _has_healthcheck(services.get(name)):
+        if (key, name) in relations.ignored_dependencies:
+            continue
+        if condition == "service_healthy" and not _has_healthcheck(services.get(name)):
             view.report.warn(
                 table.mark("condition"),
                 table.path,
@@ -154,13 +151,9 @@ def _dependencies(key: str, view: View, root: View, project: Project) -> list[De
     return sorted(result, key=lambda dependency: dependency.service)
 
 
-def _restart_of_the_awaited(key: str, root: View) -> RestartPolicy | None:
+def _restart_of_the_awaited(key: str, relations: Relations) -> RestartPolicy | None:
     """What others wait for to complete is meant to end: it is restarted when it fails, and not for ever."""
-    for _, other in root.named("services"):
-        for name, table in other.named("depends_on"):
-            if name == key and table.text("condition") == "service_completed_successfully":
-                return RestartPolicy(condition=RESTART_CONDITION_ON_FAILURE)
-    return None
+    return RestartPolicy(condition=RESTART_CONDITION_ON_FAILURE) if key in relations.awaited else None
 
 
 def _has_healthcheck(node: object) -> bool:

@@ -146,17 +146,16 @@ def parse_volume(text: str) -> ShortVolume:
 
 def parse_extra_host(text: str) -> tuple[str, str]:
     """``name:address`` or ``name=address``; the address may be ``host-gateway`` or IPv6 with or without brackets."""
-    cut = min((text.find(mark) for mark in "=:" if mark in text), default=-1)
-    if cut <= 0 or cut == len(text) - 1:
+    name, address = split_extra_host(text)
+    if not name or not address:
         raise ValueError(f"{text!r} is no host entry, the form is name:address")
-    return text[:cut], parse_host_address(text[cut + 1 :])
+    return name, parse_host_address(address)
 
 
-def parse_name_server(text: str) -> str:
-    """The address of a name server that a service asks besides the cluster's own."""
-    if text == "127.0.0.11":
-        raise ValueError(f"{text} answers in every task and asks the servers that stand here: leave it out")
-    return check_address(text)
+def split_extra_host(text: str) -> tuple[str, str]:
+    """Splits a host entry into name and address without checking them."""
+    name, _, address = text.partition("=" if "=" in text else ":")
+    return name.strip(), address.strip()
 
 
 def parse_host_address(text: str) -> str:

@@ -42,8 +42,9 @@ class View:
         return None if is_null(node) else node
 
     def has(self, key: str) -> bool:
-        """Whether ``key`` is there with a value."""
-        return self.get(key) is not None
+        """Whether ``key`` has a value. Empty text, which an unset variable leaves, is not one."""
+        node = self.get(key)
+        return bool(node.text) if isinstance(node, ScalarNode) else node is not None
 
     def where(self, key: str) -> str:
         """The path of ``key``."""
@@ -56,8 +57,8 @@ class View:
     def error(self, key: str, what: str, why: str = "", hint: str = "") -> None:
         """Reports a problem of ``key``."""
         node = self.node.entries.get(key)
-        if not hint and isinstance(node, ScalarNode):
-            hint = variable_hint(node)
+        if isinstance(node, ScalarNode):
+            hint = variable_hint(node) or hint
         self.report.error(self.mark(key), self.where(key), what, why, hint)
 
     def warn(self, key: str, what: str, why: str = "", hint: str = "") -> None:
@@ -98,7 +99,7 @@ class View:
         return node if isinstance(node, ScalarNode) else None
 
     def text(self, key: str, *, empty: bool = False) -> str | None:
-        """Text, or a number as it is written. An empty text is a problem unless ``empty``."""
+        """Text, or a number as it is written. Empty text counts as missing unless ``empty``."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -106,14 +107,13 @@ class View:
             self.error(key, "text is needed", f"this is {describe(node)}", f'write "{node.text}"')
             return None
         if node.text == "" and not empty:
-            self.error(key, "the value is empty")
             return None
         return node.text
 
     def choice(self, key: str, words: tuple[str, ...], what: str = "") -> str | None:
         """One of ``words``."""
         node = self.scalar(key)
-        if node is None:
+        if node is None or not node.text:
             return None
         text = node.text if not isinstance(node.value, bool) else node.text.lower()
         if text in words:
@@ -196,6 +196,8 @@ class View:
 
     def nano_cpus(self, key: str, minimum: int = 0) -> int | None:
         """CPUs in billionths."""
+        if not self.has(key):
+            return None
         return self._parsed(key, "a number of CPUs is needed", parse_nano_cpus, minimum)
 
     def _parsed(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
@@ -228,8 +230,8 @@ class View:
         return result
 
     def unique_words(self, key: str) -> list[str]:
-        """As ``words``, without doubles."""
-        return list(dict.fromkeys(self.words(key)))
+        """As ``words``, without duplicates and empty entries."""
+        return list(dict.fromkeys(filter(None, self.words(key))))
 
     def pairs(self, key: str, *, separators: str = "=") -> dict[str, str | None]:
         """A mapping of names to text, or a list of ``NAME=value``; a name without a value has None."""
@@ -237,12 +239,14 @@ class View:
         result: dict[str, str | None] = {}
         if isinstance(node, MapNode):
             for name, item in node.entries.items():
-                if isinstance(item, ScalarNode):
+                if name and isinstance(item, ScalarNode):
                     result[name] = None if item.value is None else pair_text(item)
         elif isinstance(node, ListNode):
             for item, path in self.items(key):
                 if not isinstance(item, ScalarNode) or not isinstance(item.value, str):
                     self.report.error(item.mark, path, "NAME=value is needed", f"this is {describe(item)}")
+                    continue
+                if not item.text:
                     continue
                 cut = min((item.text.find(mark) for mark in separators if mark in item.text), default=-1)
                 name, value = (item.text, None) if cut < 0 else (item.text[:cut], item.text[cut + 1 :])

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 import yaml
 
+from orch_cli.compose.budget import Budget, text_size
 from orch_cli.compose.nodes import ListNode, MapNode, Mark, Node, ScalarNode
-from orch_cli.compose.report import Report
+from orch_cli.compose.report import ComposeError, Problem, Report
 
 if TYPE_CHECKING:
     from yaml.parser import Parser as _YamlParser
@@ -37,16 +38,16 @@ else:
                 Composer.__init__(self)
 
 
-MAX_NODES: Final = 100_000  # aliases that multiply ("billion laughs") end here
 MAX_DEPTH: Final = 64
 RESET: Final = "!reset"
 OVERRIDE: Final = "!override"
 
+_TOO_DEEP: Final = ("the file is nested too deeply", f"the limit is {MAX_DEPTH} levels", "flatten it")
 _PLAIN: Final = "plain"
 _QUOTED: Final = "quoted"
 _CORE: Final = "tag:yaml.org,2002:"
 
-_INTEGER = re.compile(r"[-+]?(?:0b[01_]+|0x[0-9a-fA-F_]+|0o[0-7_]+|[0-9][0-9_]*)")
+_INTEGER = re.compile(r"[-+]?(?:0b_*[01][01_]*|0x_*[0-9a-fA-F][0-9a-fA-F_]*|0o_*[0-7][0-7_]*|[0-9][0-9_]*)")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|[0-9][0-9_]*(?:\.[0-9_]*)?)(?:[eE][-+]?[0-9]+)?")
 _NOT_FINITE = re.compile(r"[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)")
 _TRUE: Final = frozenset({"true", "True", "TRUE"})
@@ -92,16 +93,20 @@ def resolve_scalar(text: str) -> str | int | float | bool | None:  # noqa: PLR09
     return float(text.lower().replace(".", "")) if _NOT_FINITE.fullmatch(text) else text
 
 
-def read_yaml(text: str, file: str, report: Report) -> MapNode | None:
-    """Reads the first document of ``text``.
+def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None) -> MapNode | None:
+    """Reads the first document of ``text``, and charges its expanded size to ``budget``.
 
     Returns:
         Its mapping; None when the file has no usable mapping, in which case the report says why.
     """
     try:
+        _measure(text, file, budget or Budget())
         composer = _Composer(text)  # type: ignore[call-arg]
         root = composer.get_node() if composer.check_node() else None  # type: ignore[attr-defined]
         more = composer.check_node()  # type: ignore[attr-defined]
+    except ComposeError as error:
+        report.problems.extend(error.problems)
+        return None
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         line = mark.line + 1 if mark is not None else 1
@@ -124,6 +129,31 @@ def read_yaml(text: str, file: str, report: Report) -> MapNode | None:
     return None
 
 
+def _measure(text: str, file: str, budget: Budget) -> None:
+    """Rejects alias bombs without expanding them, and nesting that would overflow the stack of the C composer."""
+    sizes: dict[str | None, int] = {}
+    parents: list[tuple[str | None, int]] = []
+    for event in iter(_Composer(text).get_event, None):  # type: ignore[call-arg]
+        mark = Mark(file, event.start_mark.line + 1)
+        if isinstance(event, yaml.ScalarEvent):
+            sizes[event.anchor] = text_size(event.value)
+            budget.spend(sizes[event.anchor], mark, "services")
+        elif isinstance(event, yaml.AliasEvent):
+            if any(anchor == event.anchor for anchor, _ in parents):
+                raise ComposeError([Problem(mark, "", "an alias contains itself", "", f"remove *{event.anchor}")])
+            budget.spend(sizes.get(event.anchor, 0), mark, "aliases")
+        elif isinstance(event, yaml.CollectionStartEvent):
+            parents.append((event.anchor, budget.spent))
+            budget.spend(1, mark, "services")
+            if len(parents) > MAX_DEPTH:
+                raise ComposeError([Problem(mark, "", *_TOO_DEEP)])
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, start = parents.pop()
+            sizes[anchor] = budget.spent - start
+        elif isinstance(event, yaml.DocumentEndEvent):
+            return
+
+
 def _syntax_hint(text: str, line: int) -> str:
     lines = text.splitlines()
     if 0 < line <= len(lines) and "\t" in lines[line - 1][: len(lines[line - 1]) - len(lines[line - 1].lstrip())]:
@@ -137,34 +167,32 @@ class _Builder:
     def __init__(self, file: str, report: Report) -> None:
         self._file = file
         self._report = report
-        self._count = 0
-        self._open: set[int] = set()
 
     def build(self, node: yaml.Node, path: str, depth: int) -> Node:
         mark = Mark(self._file, node.start_mark.line + 1)
-        self._count += 1
-        if self._count > MAX_NODES or depth > MAX_DEPTH or id(node) in self._open:
-            why = "an alias contains itself" if id(node) in self._open else "aliases are expanded, and this is too much"
-            self._report.error(mark, path, "the file is too large once it is expanded", why, "use fewer aliases")
+        if depth > MAX_DEPTH:
+            self._report.error(mark, path, *_TOO_DEEP)
             return ScalarNode(None, "", mark)
-        tag = node.tag if node.tag in (RESET, OVERRIDE) else ""
+        if node.tag == RESET:
+            return ScalarNode(None, "", mark, RESET)  # Whatever follows the tag is only a placeholder.
+        tag = OVERRIDE if node.tag == OVERRIDE else ""
         if isinstance(node, yaml.ScalarNode):
             return self._scalar(node, path, mark, tag)
         self._check_tag(node, path, mark, ("seq", "map"))
-        self._open.add(id(node))
-        try:
-            if isinstance(node, yaml.SequenceNode):
-                items = [self.build(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(node.value)]
-                return ListNode(items, mark, tag)
-            return self._mapping(node, path, mark, depth, tag)
-        finally:
-            self._open.discard(id(node))
+        if isinstance(node, yaml.SequenceNode):
+            items = [self.build(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(node.value)]
+            return ListNode([item for item in items if item.tag != RESET], mark, tag)
+        return self._mapping(node, path, mark, depth, tag)
 
     def _check_tag(self, node: yaml.Node, path: str, mark: Mark, allowed: tuple[str, ...]) -> None:
         tag = node.tag
         if tag not in ("", "!", RESET, OVERRIDE) and tag.removeprefix(_CORE) not in allowed:
-            self._report.error(
-                mark, path, f"the tag {tag} is unknown", "", f"only {RESET} and {OVERRIDE} have a meaning here"
+            self._report.warn(
+                mark,
+                path,
+                f"the tag {tag} is unknown",
+                "it is ignored",
+                f"only {RESET} and {OVERRIDE} have a meaning here",
             )
 
     def _scalar(self, node: yaml.ScalarNode, path: str, mark: Mark, tag: str) -> ScalarNode:
@@ -172,12 +200,12 @@ class _Builder:
         if node.tag == _PLAIN:
             value = resolve_scalar(text)
             if isinstance(value, float) and not math.isfinite(value):
-                self._report.error(mark, path, f"{text} is no usable number", "no attribute takes an infinite value")
+                value = text
             return ScalarNode(value, text, mark)
         if node.tag in (_QUOTED, "!", _CORE + "str"):
             return ScalarNode(text, text, mark)
         if tag:
-            return ScalarNode(resolve_scalar(text) if node.style is None else text, text, mark, tag)
+            return ScalarNode(resolve_scalar(text) if not node.style else text, text, mark, tag)
         self._check_tag(node, path, mark, ("int", "float", "bool", "null"))
         return ScalarNode(resolve_scalar(text), text, mark)
 
@@ -192,7 +220,7 @@ class _Builder:
                 self._report.error(key_mark, path, "a key has to be text", "this one is a list or a mapping")
                 continue
             key = key_node.value
-            if key == "<<" and key_node.tag == _PLAIN:
+            if key == "<<" and key_node.tag in (_PLAIN, _CORE + "merge"):
                 if merge_line:
                     self._report.error(
                         key_mark, path, "<< is given twice", f"the first is in line {merge_line}", "write << : [*a, *b]"

@@ -15,6 +15,7 @@ from orch_cli.connection import calling
 from orch_cli.deploy.delivery import deliver_image
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest
+from orch_proto.git_checkout import without_credentials
 from orch_proto.node_pb2 import ImageInspectCall, ImageTagCall, NodeCall
 from orch_rpc.errors import from_call_error
 
@@ -79,7 +80,7 @@ async def is_on_a_node(stub: ControlAsyncStub, image: str) -> bool:
 async def build_image(stub: ControlAsyncStub, host: str, build: Build, *, quiet: bool) -> str:
     """Builds one image on the manager's own node; returns its id."""
     if not quiet:
-        print(f"Building {build.image} from {build.context}", file=sys.stderr, flush=True)
+        print(f"Building {build.image} from {without_credentials(build.context)}", file=sys.stderr, flush=True)
     progress = make_progress("quiet" if quiet else "auto")
     connection = local.connect(host)
     if connection is None:

@@ -6,6 +6,7 @@ where it has them.
 
 from __future__ import annotations
 
+import graphlib
 import ipaddress
 import posixpath
 import re
@@ -248,10 +249,6 @@ def _resources(resources: ResourceRequirements) -> Problems:
             yield f"resources.{label}.cpus: at least {defaults.MIN_NANO_CPUS / 1e9:g} is possible"
         if memory and memory < defaults.MIN_MEMORY_BYTES:
             yield f"resources.{label}.memory: at least {defaults.MIN_MEMORY_BYTES // defaults.MIB} MiB are possible"
-    if limits.memory_bytes and reserved.memory_bytes > limits.memory_bytes:
-        yield "resources: more memory is reserved than the limit allows"
-    if limits.nano_cpus and reserved.nano_cpus > limits.nano_cpus:
-        yield "resources: more CPU is reserved than the limit allows"
     if limits.pids < 0:
         yield "resources.limits.pids cannot be negative (0 is no limit)"
 
@@ -399,18 +396,7 @@ def _dependencies(spec: StackSpec) -> Problems:
         yield from (
             f"service {name} depends on {other}, which is not in the stack" for other in needed if other not in names
         )
-    done: set[str] = set()
-
-    def cycle_from(name: str, path: tuple[str, ...]) -> str:
-        if name in path:
-            return " -> ".join((*path[path.index(name) :], name))
-        if name in done or name not in edges:
-            return ""
-        found = next((circle for other in edges[name] if (circle := cycle_from(other, (*path, name)))), "")
-        done.add(name)
-        return found
-
-    for name in edges:
-        if circle := cycle_from(name, ()):
-            yield f"services depend on each other in a circle: {circle}"
-            return
+    try:
+        graphlib.TopologicalSorter(edges).prepare()
+    except graphlib.CycleError as error:
+        yield f"services depend on each other in a circle: {' -> '.join(reversed(error.args[1]))}"

@@ -95,7 +95,7 @@ def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
         *("--add-host x", "--shm-size much", "--ulimit nofile", "--ulimit nofile=a", "--cache-from type=gha"),
         *(
             "--build-context x",
-            "--build-context x=https://y",
+            "--build-context x=ftp://y",
             "--ssh default",
             "--ssh a=/nowhere",
             "--ssh a=/etc/hosts",
@@ -179,17 +179,14 @@ def test_a_build_comes_after_those_that_it_uses() -> None:
 @pytest.mark.parametrize(
     ("build", "message"),
     [
-        ("{context: ., network: mine}", "is not a network of builds"),
-        ("{context: ., platforms: [linux/amd64, linux/arm64]}", "built for one platform"),
         ("{context: ., secrets: [none]}", "'none' is not defined"),
         ("{context: ., secrets: [ext]}", "is not known here"),
-        ("{context: ., additional_contexts: {a: 'https://x'}}", "neither a folder"),
+        ("{context: ., additional_contexts: {a: 'ftp://x'}}", "neither a folder"),
         ("{context: ., additional_contexts: {a: 'service:x'}}", "there is no service 'x'"),
         ("{context: ., entitlements: [all]}", "is no entitlement"),
-        ("{context: ., ssh: ['default=/nowhere']}", "/nowhere"),
     ],
 )
 def test_what_a_build_cannot_have_is_told(build: str, message: str) -> None:
-    """Networks, platforms and secrets that a build cannot have are errors of the file."""
+    """Secrets, contexts and entitlements that a build cannot have are errors of the file."""
     found = problems(f"services: {{a: {{build: {build}}}}}\nsecrets: {{ext: {{external: true}}}}\n")
     assert message in found[0]

@@ -3,16 +3,14 @@
 import hashlib
 import io
 import os
-import shutil
 import stat
 import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer, SimpleHTTPRequestHandler
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -197,27 +195,6 @@ def test_add_fetches_git_repositories(
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(BuildError, match="this node has no git"):
         project.build(f"FROM scratch\nADD {url} /\n")
-
-
-@pytest.fixture
-def serving_git(tmp_path: Path) -> Iterator[str]:
-    """Serves the folder `served` as a plain web server."""
-    if shutil.which("git") is None:
-        pytest.skip("needs git")
-
-    class Handler(SimpleHTTPRequestHandler):
-        def __init__(self, *arguments: Any) -> None:
-            super().__init__(*arguments, directory=str(tmp_path / "served"))
-
-        def log_message(self, *arguments: object) -> None:
-            del arguments
-
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
 
 
 def test_modes_change_as_by_chmod(project: Project) -> None:

@@ -23,7 +23,7 @@ def load(
     def read(path: str, limit: int) -> bytes:
         for name, content in (files or {}).items():
             if path == f"{FOLDER}/{name}":
-                return content.encode()[: limit + 1]
+                return content.encode("utf-8", "surrogateescape")[: limit + 1]
         raise FileNotFoundError(2, "No such file or directory", path)
 
     sources = [SourceFile(f"{'abcdef'[index]}.yml", text) for index, text in enumerate(texts)]

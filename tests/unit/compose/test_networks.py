@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from unit.compose.loading import load, problems, service, service_problems
+from unit.compose.loading import load, problems, service
 
 PREDEFINED = "services: {{web: {{image: x, networks: [n]{more}}}}}\nnetworks: {{n: {{external: true, name: {name}}}}}"
 
@@ -24,15 +24,13 @@ def test_the_nodes_own_network_or_none(name: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        PREDEFINED.format(name="host", more=", ports: ['80:80']"),
-        PREDEFINED.format(name="none", more=", ports: ['80:80']"),
         "services: {web: {image: x, networks: [n, m]}}\nnetworks: {n: {external: true, name: host}, m: }",
         "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: host}}",
         "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: weave}}",
     ],
 )
 def test_what_does_not_go_with_them(text: str) -> None:
-    """Ports and further networks are refused beside them, and a stack cannot make one of its own."""
+    """Further networks are refused beside them, and a stack cannot make one of its own."""
     assert len(problems(text)) == 1
 
 
@@ -42,7 +40,6 @@ def test_the_bridge_of_docker_is_the_default_network() -> None:
     assert [each.target for each in spec.services[0].task.networks] == ["shop_default"]
     assert not spec.external_networks
     assert [each.target for each in service("network_mode: bridge").task.networks] == ["shop_default"]
-    assert service_problems("network_mode: service:db")
 
 
 def test_options_go_to_the_driver_that_knows_them() -> None:

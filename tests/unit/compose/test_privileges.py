@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from orch_proto import privileges
 from orch_proto.types_pb2 import DeviceMapping
 from unit.compose.loading import container, service, service_problems
@@ -22,10 +20,6 @@ def test_privileges_are_carried() -> None:
     assert privileges.wanted(found) == ("device:/dev/sda", "device:/dev/fuse")
 
 
-@pytest.mark.parametrize(
-    "text",
-    ["devices: [fuse]", "devices: ['/dev/a:/dev/b:x']", "devices: ['/a:/b:r:c']", "{network_mode: host, ports: [80]}"],
-)
-def test_wrong_privileges_are_told(text: str) -> None:
-    """A device that is none, and ports beside the node's network, are told with their place."""
-    assert len(service_problems(text)) == 1
+def test_invalid_device_permissions_are_refused() -> None:
+    """Permissions other than r, w and m are an error."""
+    assert len(service_problems("devices: ['/dev/a:/dev/b:x']")) == 1

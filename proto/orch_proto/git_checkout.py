@@ -1,0 +1,103 @@
+"""Checks out `URL[#REF[:FOLDER]]` without history, for build contexts on the client and for ADD on a node."""
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+TIMEOUT_S = 600.0
+_COMMIT = re.compile(r"[0-9a-f]{40}(?:[0-9a-f]{24})?\Z")
+_REF = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/+-]{0,250}\Z")
+#: Submodules must not read local files or run programs.
+_SETTINGS = {"GIT_ALLOW_PROTOCOL": "http:https:git:ssh", "LC_ALL": "C"}
+#: Set inside Git hooks, where they would redirect the checkout to the caller's repository.
+_REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_OBJECT_DIRECTORY", "GIT_COMMON_DIR")
+
+
+class GitError(Exception):
+    """A repository cannot be checked out. The message says why and what to do."""
+
+
+@dataclass(frozen=True, slots=True)
+class GitSource:
+    """A repository, a branch, tag or commit (empty: its own choice), and a folder in it."""
+
+    url: str
+    ref: str
+    folder: str
+
+
+def without_credentials(url: str) -> str:
+    """Returns the URL without a user name, password or token, for messages."""
+    return re.sub(r"^(https?://)[^/]*@", r"\1", url)
+
+
+def parse(word: str) -> GitSource:
+    """Splits `URL[#REF[:FOLDER]]`.
+
+    Raises:
+        GitError: the reference or the folder is invalid.
+    """
+    url, _, fragment = word.partition("#")
+    ref, _, folder = fragment.partition(":")
+    if ref and not _REF.match(ref):
+        raise GitError(f"{ref!r} is no branch, tag or commit; write URL#REF:FOLDER")
+    if ".." in folder.split("/"):
+        raise GitError(f"the folder {folder!r} leads out of the repository")
+    return GitSource(url, ref, folder.strip("/"))
+
+
+def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *, keep_git: bool) -> None:
+    """Checks out a repository and its submodules into the empty folder `target`; `keep_git` keeps `.git`.
+
+    Raises:
+        GitError: git fails or times out.
+        FileNotFoundError: git is not installed.
+    """
+    environment = {name: value for name, value in environment.items() if name not in _REPOSITORY_VARIABLES} | _SETTINGS
+
+    def git(*words: str) -> str:
+        # The words are an argument list, and none of them can be taken for an option.
+        command = ["git", "-C", str(target), "-c", f"core.hooksPath={os.devnull}", *words]
+        try:
+            ran = subprocess.run(
+                command, env=environment, capture_output=True, check=False, timeout=TIMEOUT_S, umask=0o022
+            )
+        except subprocess.TimeoutExpired:
+            raise GitError(f"git took more than {TIMEOUT_S:g} s; clone it yourself") from None
+        if ran.returncode != 0:
+            lines = ran.stderr.decode("utf-8", "replace").strip().splitlines()
+            why = next((line for line in lines if line.startswith(("fatal:", "error:"))), " ".join(lines[-1:]))
+            raise GitError(f"git says: {why[:500]}; check the address, and the branch, tag or commit")
+        return ran.stdout.decode("utf-8", "replace").strip()
+
+    git("init", "--quiet", "--initial-branch=main")
+    git("remote", "add", "--", "origin", source.url)
+    git("checkout", "--quiet", "--force", "--detach", _fetch_ref(git, source.ref))
+    if (target / ".gitmodules").is_file():
+        git("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
+    if not keep_git:
+        for path in list(target.rglob(".git")):
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
+
+def _fetch_ref(git: Callable[..., str], ref: str) -> str:
+    """Fetch one commit, without its history where the server can do that; returns what git calls it now."""
+    wanted = ref or "HEAD"
+    try:
+        git("fetch", "--quiet", "--depth=1", "--no-tags", "origin", wanted)
+    except GitError as error:
+        if _COMMIT.match(ref):
+            # Not every server gives single commits: then one of its branches has it.
+            git("fetch", "--quiet", "--no-tags", "origin", "+refs/heads/*:refs/remotes/origin/*")
+            return ref
+        if "shallow" not in str(error):
+            raise
+        git("fetch", "--quiet", "--no-tags", "origin", wanted)  # from a plain file server
+    return "FETCH_HEAD"

@@ -1,0 +1,53 @@
+"""Git contexts and SSH keys are prepared on the client when a build starts."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from orch_cli.build.inputs import local_inputs
+from orch_cli.build.wish import Build
+from orch_cli.errors import CliError
+from unit.compose.loading import load
+
+
+def build_of(text: str) -> Build:
+    """Returns the build that a service's `build` attribute describes."""
+    return load(f"services: {{a: {{build: {text}}}}}").builds[0]
+
+
+def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """URL#REF:FOLDER becomes a temporary folder, and links in the repository cannot leave it."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    work = tmp_path / "served"
+    (work / "app").mkdir(parents=True)
+    (work / "app/Other").write_text("FROM scratch\n")
+    (work / "out").symlink_to(tmp_path)
+    (work / "Dockerfile").symlink_to(work / "app/Other")
+    for command in ("init -q -b main", "add .", "commit -qm 1", "tag v1", "update-server-info"):
+        subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@b.c", *command.split()], cwd=work, check=True)
+    url = f"{serving_git}/.git"
+    build = build_of(f"{{context: '{url}#v1:app', dockerfile: Other, additional_contexts: {{all: '{url}'}}}}")
+    with local_inputs(build) as local:
+        assert local.wish(progress=False)["dockerfile"] == "FROM scratch\n"
+        assert sorted(path.name for path in Path(local.folders["all"]).iterdir()) == ["Dockerfile", "app", "out"]
+    assert not Path(local.context).exists()
+    for fragment, message in {"#none": "git says", "#v1:out": "out is not in", "": "Dockerfile is not in"}.items():
+        with pytest.raises(CliError) as raised, local_inputs(build_of(f"'{url}{fragment}'")):
+            pass
+        assert message in raised.value.why
+
+
+@pytest.mark.skipif(shutil.which("ssh-agent") is None, reason="needs OpenSSH")
+def test_a_key_file_is_served_by_a_temporary_agent(tmp_path: Path) -> None:
+    """The key is needed only for building, and its agent ends with the build."""
+    build = build_of(f"{{ssh: {{deploy: {tmp_path}/key}}}}")
+    with pytest.raises(CliError, match="deploy="), local_inputs(build):
+        pass
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
+    with local_inputs(build) as local:
+        keys = subprocess.check_output(["ssh-add", "-L"], env={**os.environ, "SSH_AUTH_SOCK": local.agents["deploy"]})
+    assert keys.split()[1] == (tmp_path / "key.pub").read_bytes().split()[1]
+    assert not Path(local.agents["deploy"]).exists()

@@ -1,0 +1,60 @@
+"""`include` loads other projects with their own folders and variables."""
+
+import pytest
+
+from unit.compose.loading import load, problems
+
+
+def test_an_included_file_has_its_own_folder_and_variables() -> None:
+    """Paths start beside the included file, and its .env supplies what the including project does not set."""
+    files = {
+        "db/c.yml": """
+services:
+  db: {image: 'db:$TAG', build: {target: t}, volumes: ['./data:/d'], env_file: e, environment: [OWN], secrets: [key]}
+  git: {build: 'git@example.com:a.git'}
+secrets: {key: {file: key}}
+""",
+        "db/.env": "TAG=1\nOWN=yes",
+        "db/e": "A=1",
+        "db/key": "secret",
+    }
+    main = "include: [db/c.yml]\nservices: {web: {image: web, depends_on: [db], environment: [OWN]}}"
+    loaded = load(main, files=files, env={"TAG": "2"})
+    db, _, web = (each.task.container for each in loaded.spec.services)
+    assert (db.image, db.mounts[0].source, db.env, web.env) == ("db:2", "/stack/db/data", ["A=1", "OWN=yes"], [])
+    assert [build.context for build in loaded.builds] == ["/stack/db", "git@example.com:a.git"]
+    assert loaded.spec.secrets[0].data == b"secret"
+
+
+def test_the_long_form() -> None:
+    """Several paths merge, and project_directory and env_file replace the defaults."""
+    files = {"one": "services: {a: {image: a, volumes: ['.:/d']}}", "two": "services: {a: {user: $U}}", "e": "U=me"}
+    (only,) = load("include: [{path: [one, two], project_directory: p, env_file: e}]", files=files).spec.services
+    assert (only.task.container.user, only.task.container.mounts[0].source) == ("me", "/stack/p")
+
+
+def test_shared_includes_overrides_and_extends() -> None:
+    """A file included twice counts once, and the including file may override or extend its services."""
+    files = {
+        "x/c": "include: [../base]",
+        "base": "services: {a: {image: a, post_start: [{command: x}]}, c: {image: c}}",
+    }
+    loaded = load("include: [x/c, base]\nservices: {a: {user: me}, b: {extends: c}}", files=files)
+    a, b, _ = (each.task.container for each in loaded.spec.services)
+    assert (a.user, len(a.post_start), b.image, loaded.warnings) == ("me", 1, "c", ())
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ("loop", "in a cycle"),
+        ("missing", "cannot be read"),
+        ("{}", "path is missing"),
+        ("'oci://a/b'", "remote includes"),
+        ("wrong", "/stack/wrong:1: services.a.imag"),
+    ],
+)
+def test_mistakes_are_reported(entry: str, message: str) -> None:
+    """A broken include gives one error."""
+    (found,) = problems(f"include: [{entry}]", files={"loop": "include: [loop]", "wrong": "services: {a: {imag: a}}"})
+    assert message in found
