@@ -203,6 +203,8 @@ def router_ruleset(
         from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
         honest_sources = (_rule(*from_tasks, x.has_no_way_back(R0), x.drop()),)
     egress = (_rule(*to_uplink, x.is_new_connection(R0), x.reject_prohibited(family)),) if internal else ()
+    # Raw sockets can send packets that belong to no connection. These skip NAT and all rules about new connections.
+    drop_untracked = _rule(*to_uplink, x.has_no_connection(R0), x.drop())
     return Ruleset(
         chains=(
             (
@@ -241,7 +243,7 @@ def router_ruleset(
                     ),
                 ),
             ),
-            (_filter("forward", HOOK_FORWARD), egress),
+            (_filter("forward", HOOK_FORWARD), (drop_untracked, *egress)),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (

@@ -20,7 +20,7 @@ _NFT_JUMP = -3
 PROTOCOL_TCP, PROTOCOL_UDP, PROTOCOL_SCTP = 6, 17, 132
 
 IPS_DST_NAT = 0x20
-CT_STATE_NEW = 8
+CT_STATE_ESTABLISHED, CT_STATE_RELATED, CT_STATE_NEW = 2, 4, 8
 
 _EXPR_NAME, _EXPR_DATA = 1, 2
 _DATA_VALUE, _DATA_VERDICT = 1, 2
@@ -168,6 +168,12 @@ def is_new_connection(register: int) -> bytes:
     """Go on only for the first packet of a flow: ``ct state new``."""
     bit = struct.pack("=I", CT_STATE_NEW)
     return connection_state(register) + masked(register, bit) + equals(register, bit)
+
+
+def has_no_connection(register: int) -> bytes:
+    """Match packets that belong to no tracked connection: ``ct state invalid,untracked``."""
+    tracked = struct.pack("=I", CT_STATE_ESTABLISHED | CT_STATE_RELATED | CT_STATE_NEW)
+    return connection_state(register) + masked(register, tracked) + equals(register, bytes(4))
 
 
 def is_untranslated(register: int) -> bytes:

@@ -1,0 +1,81 @@
+"""Tasks have CAP_NET_RAW by default. Hand-made packets must stay inside the same boundaries as ordinary ones."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from network.netlab import FRONT, ask, family_of, inside, task
+from orch_network import limits
+from orch_network.client import NetworkClient
+from orch_network.protocol import Task, TaskAddress
+
+if TYPE_CHECKING:
+    from network.conftest import Lab
+
+PAYLOAD = b"hand-made packet"
+ETH_P_ALL, ETH_P_ARP = 0x0003, 0x0806
+#: SYN and FIN together: connection tracking calls that invalid, so NAT skips it.
+INVALID_TCP = struct.pack(">HHIIBBHHH", 4000, 80, 1, 0, 5 << 4, 0x03, 1024, 0, 0)
+#: A neighbour advertisement: connection tracking ignores it.
+UNTRACKED_ICMPV6 = bytes([136]) + bytes(23)
+
+
+@contextlib.contextmanager
+def capture(namespace: str) -> Iterator[list[bytes]]:
+    """Collects the frames with `PAYLOAD` that reach a namespace; the list is filled when the block ends."""
+    frames: list[bytes] = []
+    with inside(namespace):
+        tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
+    with tap:
+        yield frames
+        tap.settimeout(0.1)
+        with contextlib.suppress(TimeoutError):
+            while True:
+                if PAYLOAD in (frame := tap.recv(2048)):
+                    frames.append(frame)
+
+
+def send_raw(namespace: str, protocol: int, header: bytes, destination: str) -> None:
+    """Sends a header and `PAYLOAD` through a raw socket."""
+    with inside(namespace), socket.socket(family_of(destination), socket.SOCK_RAW, protocol) as raw:
+        raw.sendto(header + PAYLOAD, (destination, 0))
+
+
+@pytest.mark.parametrize("internal", [False, True])
+def test_untracked_packets_do_not_leave_their_network(lab: Lab, net: NetworkClient, *, internal: bool) -> None:
+    """Packets that belong to no connection never reach the node, and so no other network or host."""
+    net.network_set(replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1", internal=internal))
+    sender = net.attach(Task("a", (TaskAddress(FRONT.id, "10.0.1.5", "fd00:1::5"),), FRONT.id))
+    with capture(lab.node_path) as leaked:
+        send_raw(sender, socket.IPPROTO_TCP, INVALID_TCP, lab.CLIENT_ADDRESS)
+        send_raw(sender, socket.IPPROTO_ICMP, bytes(8), lab.NODE_ADDRESS)
+        send_raw(sender, socket.IPPROTO_TCP, INVALID_TCP, "2001:db8::2")
+        send_raw(sender, socket.IPPROTO_ICMPV6, UNTRACKED_ICMPV6, "2001:db8::2")
+    assert leaked == []
+
+
+def test_a_task_cannot_impersonate_another_host(lab: Lab, net: NetworkClient) -> None:
+    """Packets with a forged source are dropped, and a forged ARP reply diverts no traffic."""
+    net.network_set(FRONT)
+    attacker, victim, peer = (net.attach(task(f"t{number}", f"10.0.1.{number}")) for number in (5, 6, 7))
+    with capture(peer) as received:
+        for source in ("10.0.1.6", "10.0.1.1", "10.0.2.5", lab.NODE_ADDRESS, "10.0.1.5"):
+            header = struct.pack(">B7xBB2x4s4s", 0x45, 64, 253, socket.inet_aton(source), socket.inet_aton("10.0.1.7"))
+            send_raw(attacker, socket.IPPROTO_RAW, header, "10.0.1.7")
+    # The peer's own ICMP error quotes the payload.
+    assert {socket.inet_ntoa(frame[26:30]) for frame in received} - {"10.0.1.7"} == {"10.0.1.5"}
+
+    with inside(attacker), socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as raw:
+        raw.bind(("eth0", ETH_P_ARP))
+        claim = raw.getsockname()[4] + socket.inet_aton("10.0.1.6")
+        reply = struct.pack(">HHBBH", 1, 0x0800, 6, 4, 2) + claim + claim
+        raw.sendto(reply, ("eth0", ETH_P_ARP, 0, 0, limits.GATEWAY_MAC))
+    lab.serve(victim, "victim", 80)
+    assert ask(peer, "10.0.1.6", 80)["name"] == "victim"
