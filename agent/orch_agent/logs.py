@@ -7,17 +7,18 @@ import json
 import os
 import re
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO
 
+from orch_proto import defaults
 from orch_proto import node_pb2 as node_calls
 
 FOLLOW_INTERVAL_S = 0.1
-MAX_TAIL_LINES = 100_000
 CHUNK_LINES = 500
 READ_BYTES = 1 << 20
 _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
@@ -25,7 +26,7 @@ _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One line of a container's output."""
+    """One line of a container's output. Without a final newline, the stream's next record continues it."""
 
     timestamp_unix_ns: int
     stream: str
@@ -71,6 +72,16 @@ class LogReader:
         self._path = path
         self._handle: BinaryIO | None = None
         self._rest = b""
+        self._bytes_read = 0
+
+    def read_existing(self) -> Iterator[Record]:
+        """The records that the log holds now. Ends even if the container writes faster than the caller reads."""
+        end = self._bytes_read
+        for file in log_files(self._path):
+            with suppress(FileNotFoundError):
+                end += file.stat().st_size
+        while self._bytes_read <= end and (records := self.read()) is not None:
+            yield from records
 
     def close(self) -> None:
         """Lets go of the file."""
@@ -95,6 +106,7 @@ class LogReader:
                     self.close()
                     self._handle, self._rest = newer, b""
                     continue
+            self._bytes_read += len(data)
             lines = (self._rest + data).split(b"\n")
             self._rest = lines.pop()
             return [record for record in map(parse_record, lines) if record is not None]
@@ -133,13 +145,51 @@ def _identity(status: os.stat_result) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> list[Record]:
-    """The records that the options ask for, of what is in the files now."""
-    tail = options.tail_lines if 0 <= options.tail_lines <= MAX_TAIL_LINES else None
-    chosen: deque[Record] = deque(maxlen=MAX_TAIL_LINES if tail is None else tail)
-    while (records := reader.read()) is not None:
-        chosen.extend(record for record in records if _wanted(record, options))
-    return list(chosen)
+class LineJoiner:
+    """Joins the records into which the runtime split a long line. A line has the time of its first record.
+
+    A line above `LOG_BATCH_BYTES` stays in several records, so that each fits into a message.
+    """
+
+    def __init__(self) -> None:
+        self._unfinished: dict[str, Record] = {}
+
+    def join(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yields the lines that these records complete, and keeps the rest for the next call."""
+        for record in records:
+            start = self._unfinished.pop(record.stream, None)
+            joined = replace(start, line=start.line + record.line) if start else record
+            if joined.line.endswith(b"\n") or len(joined.line) >= defaults.LOG_BATCH_BYTES:
+                yield joined
+            else:
+                self._unfinished[record.stream] = joined
+
+    def flush(self) -> Iterator[Record]:
+        """Yields the unfinished lines as they are."""
+        unfinished, self._unfinished = self._unfinished, {}
+        yield from unfinished.values()
+
+
+def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[Record]:
+    """The lines that the options ask for, of what is in the files now."""
+    joiner = LineJoiner()
+    lines = chain(joiner.join(reader.read_existing()), joiner.flush())
+    wanted = (record for record in lines if _wanted(record, options))
+    yield from wanted if options.tail_lines < 0 else _last_lines(wanted, options.tail_lines)
+
+
+def _last_lines(records: Iterable[Record], count: int) -> Iterator[Record]:
+    """The records of the last ``count`` lines; a line in several records counts once."""
+    lines: deque[list[Record]] = deque(maxlen=count)
+    unfinished: dict[str, list[Record]] = {}
+    for record in records:
+        parts = unfinished.pop(record.stream, [])
+        if not parts:
+            lines.append(parts)
+        parts.append(record)
+        if not record.line.endswith(b"\n"):
+            unfinished[record.stream] = parts
+    return chain.from_iterable(lines)
 
 
 def _wanted(record: Record, options: node_calls.LogsOptions) -> bool:
@@ -164,16 +214,19 @@ async def stream_records(
     """
     reader = LogReader(path)
     try:
-        records = await asyncio.to_thread(wanted_records, reader, options)
-        for start in range(0, len(records), CHUNK_LINES):
-            yield records[start : start + CHUNK_LINES]
-        del records
+        existing = wanted_records(reader, options)
+        while chunk := await asyncio.to_thread(lambda: list(islice(existing, CHUNK_LINES))):
+            yield chunk
+        joiner = LineJoiner()
         while options.follow and is_over is not None:
-            over = is_over.is_set()
+            over, is_idle = is_over.is_set(), True
             while (fresh := reader.read()) is not None:
-                if wanted := [record for record in fresh if _wanted(record, options)]:
+                is_idle = False
+                if wanted := [record for record in joiner.join(fresh) if _wanted(record, options)]:
                     yield wanted
                 await asyncio.sleep(0)
+            if (over or is_idle) and (wanted := [record for record in joiner.flush() if _wanted(record, options)]):
+                yield wanted
             if over:
                 return
             try:

@@ -33,6 +33,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_proto.placeholders import NodeFacts
 from orch_rpc import logs
+from orch_rpc.log_batches import log_batches
 
 log = logs.get("relay")
 FIRST_CALL_WAIT_S = 10.0
@@ -178,7 +179,8 @@ class RelayServer:
     async def _pass_logs_on(self, call: calls.LogsCall, caller: Caller) -> None:
         if not call.options.follow:
             async for lines in in_order([self._lines_of(task_id, call.options) for task_id in call.task_ids]):
-                await caller.say(calls.RelayOutput(log_lines=calls.LogLines(lines=lines)))
+                for batch in log_batches(lines):
+                    await caller.say(calls.RelayOutput(log_lines=batch))
             return
         queue: asyncio.Queue[calls.LogLines | None] = asyncio.Queue(LOG_QUEUE_CHUNKS)
         async with asyncio.TaskGroup() as group:
@@ -196,7 +198,8 @@ class RelayServer:
         self, task_id: str, options: calls.LogsOptions, queue: asyncio.Queue[calls.LogLines | None]
     ) -> None:
         async for lines in self._lines_of(task_id, options):
-            await queue.put(calls.LogLines(lines=lines))
+            for batch in log_batches(lines):
+                await queue.put(batch)
         await queue.put(None)
 
     async def _lines_of(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:

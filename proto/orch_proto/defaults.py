@@ -143,7 +143,10 @@ LOG_MAX_SIZE_BYTES: Final = _integer(
 )
 LOG_MAX_FILES: Final = _integer(_G, "max-file", 3, "count", "default", "rotation is on by default")
 LOG_LINE_BYTES: Final = _integer(
-    _G, "longest line", 16 * KIB, "bytes", "limit", "Docker's; longer ones are cut into parts"
+    _G, "longest record in a log file", 16 * KIB, "bytes", "limit", "Docker's; `orch logs` joins longer lines again"
+)
+LOG_BATCH_BYTES: Final = _integer(
+    _G, "log batch", MIB, "bytes", "limit", "output is sent in batches of about this size; a line may span several"
 )
 
 # ---- names and sizes -------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 A line is copied out of the pipe (tee), written to the file, and only then consumed: a supervisor killed at any moment
 may repeat a line but
 loses none. An incomplete line stays in the pipe until its end comes, it grows to 16 KiB, or the writer is gone.
+Bytes that are not UTF-8 are stored as the escapes U+DC80 to U+DCFF (PEP 383), so the reader can restore them.
 """
 
 from __future__ import annotations
@@ -199,7 +200,7 @@ class LogPump:
             return
         tail = f',"stream":"{stream}","time":"{timestamp()}"}}\n'
         self._file.write(
-            [f'{{"log":{json.dumps(record.decode(errors="replace"))}{tail}'.encode() for record in records]
+            [f'{{"log":{json.dumps(record.decode(errors="surrogateescape"))}{tail}'.encode() for record in records]
         )
 
     def _close(self, fd: int) -> None:

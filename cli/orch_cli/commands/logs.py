@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, BinaryIO
 
 from orch_cli.compose.units import parse_duration_ms
 from orch_cli.errors import EXIT_OK, UsageError
@@ -27,7 +28,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--since", default="", metavar="TIME", help="only lines since: 2026-01-31T12:00:00Z, or 10m")
     parser.add_argument("--until", default="", metavar="TIME", help="only lines before")
     parser.add_argument("-t", "--timestamps", action="store_true", help="show when each line was written")
-    parser.add_argument("--raw", action="store_true", help="lines alone, without task and node")
+    parser.add_argument("--raw", action="store_true", help="exactly the bytes that were written, without a prefix")
     parser.add_argument("--no-task-ids", action="store_true", help="leave the task's id out of the prefix")
     parser.add_argument("--no-trunc", action="store_true", help="show ids in full")
 
@@ -87,30 +88,63 @@ async def run(arguments: argparse.Namespace) -> int:
     options = LogsOptions(
         follow=arguments.follow, since_unix_ms=since, until_unix_ms=until, tail_lines=tail, stdout=True, stderr=True
     )
-    colour = sys.stdout.isatty()
-    async with control(arguments.host) as stub:
-        with calling("read the logs"):
-            async for answer in stub.Logs(
-                LogsRequest(targets=arguments.targets, stack=arguments.stack, options=options)
-            ):
-                for line in answer.lines:
-                    write_line(line, arguments, colour=colour)
-                sys.stdout.flush()
+    request = LogsRequest(targets=arguments.targets, stack=arguments.stack, options=options)
+    out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
+    # On a terminal, or with 2>&1, a line of one stream can interrupt a line of the other.
+    if _is_one_file(sys.stdout.buffer, sys.stderr.buffer):
+        err = out
+    try:
+        async with control(arguments.host) as stub:
+            with calling("read the logs"):
+                async for answer in stub.Logs(request):
+                    for line in answer.lines:
+                        (out if line.stream == "stdout" else err).write(line)
+                    sys.stdout.flush()
+                    sys.stderr.flush()
+    finally:
+        out.end_line()
+        err.end_line()
     return EXIT_OK
 
 
-def write_line(
-    line: LogLine, arguments: argparse.Namespace, *, colour: bool, out: TextIO | None = None, err: TextIO | None = None
-) -> None:
-    """Writes one line: the task's standard error to ours, notes of orch too."""
-    out, err = out or sys.stdout, err or sys.stderr
-    text = line.line.decode("utf-8", "replace").rstrip("\n")
-    if line.stream == "orch":
-        print(f"orch: {text}", file=err)
-        return
-    stamp = f"{format_time_ns(line.timestamp_unix_ns)} " if arguments.timestamps else ""
-    prefix = "" if arguments.raw else f"{_prefix(line, arguments, colour=colour)} | "
-    print(f"{stamp}{prefix}{text}", file=err if line.stream == "stderr" else out)
+def _is_one_file(first: BinaryIO, second: BinaryIO) -> bool:
+    try:
+        return os.path.sameopenfile(first.fileno(), second.fileno())
+    except OSError:
+        return False
+
+
+class LineWriter:
+    """Writes container output to a file byte for byte. A line that arrives in parts gets its prefix once."""
+
+    def __init__(self, file: BinaryIO, arguments: argparse.Namespace, *, colour: bool) -> None:
+        self._file = file
+        self._arguments = arguments
+        self._colour = colour
+        #: The task and stream whose line has not ended yet.
+        self._unfinished: tuple[str, str] | None = None
+
+    def write(self, line: LogLine) -> None:
+        """Writes a line, a part of one, or a note from orch."""
+        source = (line.task_id, line.stream)
+        if source != self._unfinished:
+            self.end_line()
+            self._file.write(self._heading(line).encode())
+        data = line.line + b"\n" if line.stream == "orch" else line.line
+        self._file.write(data)
+        self._unfinished = None if data.endswith(b"\n") else source
+
+    def end_line(self) -> None:
+        """Ends an unfinished line, unless the exact bytes were asked for."""
+        if self._unfinished and (self._arguments.timestamps or not self._arguments.raw):
+            self._file.write(b"\n")
+        self._unfinished = None
+
+    def _heading(self, line: LogLine) -> str:
+        if line.stream == "orch":
+            return "orch: "
+        stamp = f"{format_time_ns(line.timestamp_unix_ns)} " if self._arguments.timestamps else ""
+        return stamp if self._arguments.raw else f"{stamp}{_prefix(line, self._arguments, colour=self._colour)} | "
 
 
 def _prefix(line: LogLine, arguments: argparse.Namespace, *, colour: bool) -> str:

@@ -23,12 +23,11 @@ from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOpti
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
+from orch_rpc.log_batches import log_batches
 
 _Context = Any
 #: Batches of log lines that wait for a slow reader.
 _QUEUE_BATCHES: Final = 64
-#: Lines in one message to the caller.
-_LINES_PER_MESSAGE: Final = 500
 #: How often who follows looks for tasks that have come meanwhile.
 _LOOK_EVERY_S: Final = 0.5
 
@@ -94,9 +93,8 @@ class Streams:
                     merger.finish(item)
                 elif item is not None:
                     merger.add(item[0], map(self._named, item[1]))
-                lines = merger.take()
-                for start in range(0, len(lines), _LINES_PER_MESSAGE):
-                    yield LogLines(lines=lines[start : start + _LINES_PER_MESSAGE])
+                for batch in log_batches(merger.take()):
+                    yield batch
                 if options.follow and time.monotonic() >= look_at_s:
                     look()
                     look_at_s = time.monotonic() + _LOOK_EVERY_S

@@ -21,7 +21,7 @@ def options(**fields: object) -> calls.LogsOptions:
 
 def wanted_records(path: Path, wish: calls.LogsOptions) -> list[Record]:
     reader = LogReader(path)
-    found = logs.wanted_records(reader, wish)
+    found = list(logs.wanted_records(reader, wish))
     reader.close()
     return found
 
@@ -123,3 +123,25 @@ def test_following_ends_with_the_container(tmp_path: Path) -> None:
         return seen
 
     assert asyncio.run(asyncio.wait_for(scenario(), 5)) == [b"first\n", b"last\n"]
+
+
+def test_split_lines_are_joined(tmp_path: Path) -> None:
+    """The parts of a line are joined across a rotation and across output on the other stream."""
+    path = tmp_path / "log"
+    path.with_name("log.1").write_text(line("caf\udcc3", 1) + line("error\n", 2, "stderr"))
+    path.write_text(line("\udca9\n", 3) + line("rest", 4))
+    assert [record.line for record in wanted_records(path, options())] == [b"error\n", "café\n".encode(), b"rest"]
+
+
+def test_tail_counts_a_huge_line_once(tmp_path: Path) -> None:
+    """`--tail 1` returns the whole last line, even one that needs several messages."""
+    path = tmp_path / "log"
+    path.write_text(line("first\n", 1) + line("x" * 16384, 2) * 150 + line("\n", 3))
+    assert b"".join(record.line for record in wanted_records(path, options(tail_lines=1))) == b"x" * 16384 * 150 + b"\n"
+
+
+def test_the_number_of_lines_is_not_limited(tmp_path: Path) -> None:
+    """Without `--tail`, no line of a long log is left out."""
+    path = tmp_path / "log"
+    path.write_text(line("x\n", 1) * 100_001)
+    assert len(wanted_records(path, options())) == 100_001
