@@ -23,6 +23,7 @@ from orch_agent.task.hooks import run_hooks
 from orch_agent.task.leaving import Departure
 from orch_agent.task.limits import set_limits
 from orch_agent.task.needs import Needs
+from orch_agent.task.outcome import OOM_REMARK, completion_message
 from orch_agent.task.preparation import Preparation, Prepared
 from orch_agent.task.probing import next_view
 from orch_agent.task.record import Record, Records
@@ -37,7 +38,6 @@ KILL_WAIT_S = 10.0
 RECORD_RETRY_S = 5.0
 LAST_GRACE_S = 2.0  # what is left at least after pre_stop, as in Kubernetes
 PAUSED_MESSAGE = "paused"
-OOM_MESSAGE = "out of memory"
 
 
 def now_ms() -> int:
@@ -161,7 +161,7 @@ class TaskController:
         self._oom_count += 1
         if self.status.state == types.TASK_STATE_RUNNING:
             times = "" if self._oom_count == 1 else f" ({self._oom_count} times)"
-            self.status.message = f"{OOM_MESSAGE}: a process of the container was killed{times}"
+            self.status.message = f"{OOM_REMARK}{times}"
             self._log.warning("task.out_of_memory", count=self._oom_count)
             self._report()
 
@@ -457,18 +457,7 @@ class TaskController:
 
     def _ended_by_itself(self, end: ContainerExit) -> None:
         self._note_exit(end)
-        if end.oom_killed:
-            raise TaskFailure(
-                "out of memory: the container reached its memory limit and was killed; raise "
-                "deploy.resources.limits.memory or use less",
-                types.FAILURE_REASON_OOM,
-            )
-        if end.code is None:
-            raise TaskFailure("the container ended; how is not known", types.FAILURE_REASON_LOST)
-        if end.code != 0:
-            reason = types.FAILURE_REASON_SIGNAL if end.code > 128 else types.FAILURE_REASON_EXIT_CODE
-            raise TaskFailure(f"task: non-zero exit ({end.code})", reason)
-        self._end(types.TASK_STATE_COMPLETE, "finished")
+        self._end(types.TASK_STATE_COMPLETE, completion_message(end))
 
     def _note_exit(self, end: ContainerExit) -> None:
         if end.code is not None:

@@ -72,7 +72,7 @@ def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
         return f"{seen}; waiting up to {format_duration(left_ms / 1000)}".lower()
     if status.error:
         return status.error
-    if status.state == TaskState.TASK_STATE_RUNNING:
+    if status.state in (TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE):
         # After the state itself stands what was asked for and the node could not do.
         return status.message if status.message.startswith("out of memory") else status.message.partition("; ")[2]
     # What a task waits for: an address or a port while it is new, a node while it is pending.

@@ -44,6 +44,7 @@ def test_a_program_that_ends_well_completes_its_task(tmp_path: Path) -> None:
         (3, False, types.FAILURE_REASON_EXIT_CODE, "non-zero exit (3)"),
         (137, False, types.FAILURE_REASON_SIGNAL, "non-zero exit (137)"),
         (137, True, types.FAILURE_REASON_OOM, "out of memory"),
+        (3, True, types.FAILURE_REASON_EXIT_CODE, "non-zero exit (3); out of memory"),
         (None, False, types.FAILURE_REASON_LOST, "not known"),
     ],
 )
