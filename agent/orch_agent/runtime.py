@@ -122,8 +122,12 @@ class Runtime:
         env: Sequence[str] = (),
         working_dir: str = "",
         user: str = "",
+        reap: bool = False,
     ) -> protocol.ExecResult:
-        """Runs a program inside a container and waits for its end; what is empty is as for the container's own."""
+        """Runs a program inside a container and waits for its end; what is empty is as for the container's own.
+
+        With ``reap``, every process that the program starts is killed and reaped when the program ends.
+        """
         fields = {
             "id": container_id,
             "args": list(command),
@@ -132,6 +136,7 @@ class Runtime:
             "user": user,
             "timeout_ms": max(int(timeout_s * 1000), 1),
             "max_output_bytes": max_output_bytes,
+            "reap": reap,
         }
         answer = await self.link.call(protocol.OP_EXEC, fields, timeout_s=timeout_s + EXEC_SPARE_S)
         return protocol.parse_exec(answer)

@@ -106,7 +106,7 @@ static void file_systems(const char *root, int controllers, char **controller) {
 
 static void give_up_privileges(void) {
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
-    unsigned keep = 0xa00405fb & ~((1u << CAP_NET_RAW) | (1u << CAP_MKNOD));
+    unsigned keep = 0xa80425fb;
     struct __user_cap_data_struct data[2] = {{keep, keep, 0}, {0, 0, 0}};
     for (int number = 0; number <= CAP_LAST_CAP; number++)
         if (number >= 32 || !(keep >> number & 1))

@@ -13,6 +13,7 @@ import pytest
 
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import KernelError, Refused
+from orch_runtime.supervisor.engine import MAX_IN_FLIGHT
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 
@@ -112,3 +113,16 @@ def test_really_no_more_open_files(own_node: RuntimeNode) -> None:
         with own_node.client() as other:
             assert own_node.wait_exit(other, plan["id"]).exit_code == 6
         assert client.version()["failures"] == 0
+
+
+@pytest.mark.parametrize("operation", ["run", "create"])
+def test_containers_start_again_after_failed_starts(small_node: RuntimeNode, operation: str) -> None:
+    """Starts that fail on a full disk release their slots, also when more fail than there are slots."""
+    node = small_node
+    with node.client() as client:
+        filler = _fill(node.root)
+        for request in [client.send(operation, plan=node.plan(["true"])) for _ in range(MAX_IN_FLIGHT + 2)]:
+            with pytest.raises(KernelError, match="No space left"):
+                client.wait(request, 15)
+        filler.unlink()
+        assert node.run_to_end(client, node.plan(["true"]))[0].exit_code == 0

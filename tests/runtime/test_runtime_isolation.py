@@ -10,12 +10,14 @@ from typing import Any
 
 import pytest
 
+from orch_runtime.cgroups.v1 import CgroupV1
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.mounts import SUBPATH_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.errors import KernelError, StartFailed
+from orch_runtime.supervisor.launch import restrict_mknod
 from runtime.runtime_node import RuntimeNode, wait_for
 
 
@@ -65,7 +67,7 @@ def test_capabilities_and_no_new_privileges(node: RuntimeNode, client: RuntimeCl
     output = _shell(node, client, "grep -E 'Cap|NoNew' /proc/self/status")
     status = dict(line.split(":\t") for line in output.splitlines())
     # CHOWN DAC_OVERRIDE FOWNER FSETID KILL SETGID SETUID SETPCAP NET_BIND_SERVICE SYS_CHROOT AUDIT_WRITE SETFCAP
-    assert int(status["CapBnd"], 16) == int(status["CapPrm"], 16) == int(status["CapEff"], 16) == 0xA00405FB
+    assert int(status["CapBnd"], 16) == int(status["CapPrm"], 16) == int(status["CapEff"], 16) == 0xA80425FB
     assert int(status["CapInh"], 16) == int(status["CapAmb"], 16) == 0
     assert status["NoNewPrivs"] == "1"
 
@@ -84,14 +86,21 @@ def test_masked_and_readonly_paths(node: RuntimeNode, client: RuntimeClient) -> 
 
 
 def test_devices(node: RuntimeNode, client: RuntimeClient) -> None:
-    """The usual devices work, and no other can be made or opened."""
+    """The usual devices work, and others can be made but not opened."""
     script = """
     echo x > /dev/null && head -c 4 /dev/zero | wc -c && head -c 4 /dev/urandom | wc -c
     ls -l /dev/fd /dev/stdout /dev/ptmx | wc -l
     mknod /dev/kmsg c 1 11 2>/dev/null && echo made
+    (: < /dev/kmsg) 2>/dev/null && echo opened
     true
     """
-    assert _shell(node, client, script).split() == ["4", "4", "3"]
+    assert _shell(node, client, script).split() == ["4", "4", "3", "made"]
+
+
+def test_mknod_needs_device_rules(node: RuntimeNode) -> None:
+    """On a host without a devices controller, containers lose CAP_MKNOD and nothing else."""
+    masks = restrict_mknod(node.plan(["true"])["process"], CgroupV1({}, "/orch"))["capabilities"]
+    assert masks["bounding"] == masks["permitted"] == masks["effective"] == 0xA00425FB
 
 
 def test_readonly_rootfs(node: RuntimeNode, client: RuntimeClient) -> None:

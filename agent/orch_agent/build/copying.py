@@ -5,6 +5,7 @@ Source: docker's Dockerfile reference, COPY and ADD, "Copying files and director
 """
 
 import shutil
+import stat
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -124,7 +125,8 @@ def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
         node = tree.lookup(file)
     except PathProblem as error:
         raise ContextError(f"--chown={name}: {error}") from error
-    if node and not node.is_directory:
+    # A build step can put a device node here, which would open a device of the host.
+    if node and stat.S_ISREG(node.status.st_mode):
         with Path(node.source).open("rb") as accounts:
             text = accounts.read(_ACCOUNTS_BYTES_MAX).decode("utf-8", "replace")
         fields = _line_of(text.splitlines(), name)

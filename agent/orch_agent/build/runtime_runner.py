@@ -128,6 +128,13 @@ class RuntimeStepRunner:
             client.delete(container_id, force=True)
 
 
+def _capabilities(command: StepCommand) -> tuple[str, ...]:
+    if command.is_insecure:
+        return tuple(NUMBERS)
+    # On the host's network, raw sockets could read and forge the traffic of every task on the node.
+    return tuple(name for name in DEFAULT_CAPABILITIES if name != "CAP_NET_RAW" or not command.host_network)
+
+
 def _plan(command: StepCommand, container_id: str) -> Plan:
     config = default_config(
         args=command.args,
@@ -135,8 +142,10 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
         cwd=command.working_dir,
         hostname="build",
         host_network=command.host_network,
-        capabilities=tuple(NUMBERS) if command.is_insecure else DEFAULT_CAPABILITIES,
+        capabilities=_capabilities(command),
     )
+    # As in Docker, so that sudo works. The flag would protect nothing: a Dockerfile can say USER root.
+    config["process"]["noNewPrivileges"] = False
     settings = command.settings
     config["mounts"] += [
         _host_file(path, settings, Path(command.work_dir).parent)
@@ -189,7 +198,7 @@ def _mount_entry(mount: StepMount) -> dict[str, object]:
 def _exit_code(state: ContainerState) -> int:
     if not state.exit_known:
         raise BuildError("the command ended, but its exit code was lost as the runtime died with it; build again")
-    if state.oom_killed:
+    if state.oom_killed and state.exit_code != 0:
         raise BuildError("the command was killed for want of memory; give the node more, or let the step use less")
     return state.exit_code
 

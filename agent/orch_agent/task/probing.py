@@ -41,6 +41,7 @@ async def next_view(
                 plan.command,
                 timeout_s=plan.timeout_s,
                 max_output_bytes=defaults.HEALTH_OUTPUT_BYTES,
+                reap=True,
             )
         except LinkLost:
             continue  # the runtime is being restarted: no answer is no failure

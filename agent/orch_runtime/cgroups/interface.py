@@ -108,6 +108,8 @@ class CgroupBackend(ABC):
 
     version = 0
     oom_events = 1  # EPOLLIN
+    #: Whether a container is unable to use device nodes of its own making that its rules deny.
+    enforces_device_rules = False
 
     @abstractmethod
     def create(self, name: str) -> None:

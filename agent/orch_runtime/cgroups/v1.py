@@ -41,6 +41,7 @@ class CgroupV1(CgroupBackend):
     def __init__(self, mounts: dict[str, str], parent: str, more: tuple[str, ...] = ()) -> None:
         self._parent = parent
         self._roots = {name: mounts[name] + parent for name in (*_CONTROLLERS, *more) if name in mounts}
+        self.enforces_device_rules = "devices" in self._roots
         self._folders = list(dict.fromkeys(self._roots.values()))
         self._mounts = {
             os.path.basename(mounts[name]): ",".join(other for other in self._roots if mounts[other] == mounts[name])

@@ -42,6 +42,7 @@ class CgroupV2(CgroupBackend):
     """Groups as folders below the parent."""
 
     version = 2
+    enforces_device_rules = True
     oom_events = 2  # EPOLLPRI
 
     def __init__(self, mount: str, parent: str) -> None:

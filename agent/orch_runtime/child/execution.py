@@ -6,7 +6,7 @@ import json
 import os
 import select
 
-from orch_runtime.child import execute, identity, terminal
+from orch_runtime.child import execute, identity, reaper, terminal
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules
 from orch_runtime.errors import KernelError
@@ -41,10 +41,12 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
     last_capability: int,
     *,
     is_kept: bool,
+    reap: bool,
 ) -> None:
     """Become the command. Never returns; a failure goes to `status` as JSON, whose end without one means executed.
 
     One that is kept may outlive the supervisor: `status` is a socket then, and tells when there is a record of it.
+    With `reap` this process becomes a reaper, and its child the command.
     """
     exit_code = 126
     try:
@@ -52,12 +54,17 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         standard = streams["standard"]
         keep_only(*{fd for fd in (pidfd, status, console, *standard) if fd >= 0})
         load_no_more_modules()
+        if reap:
+            reaper.rename_process()
         # Before any of the container's processes can see us: /proc/PID of ours leads to the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
         kernel.setns(pidfd, _NAMESPACES, "container")
         os.umask(0)
         os.setsid()
+        if reap:
+            reaper.fork_below_reaper()
+            os.setsid()
         uid, gid, groups, home = identity.resolve_user(process["user"])
         execute.enter_working_directory(process["cwd"], make=False)
         identity.set_rlimits(process["rlimits"], [])

@@ -1,4 +1,4 @@
-"""What a container gets when nobody says otherwise: Docker's defaults, less what hardly any program needs."""
+"""What a container gets when nobody says otherwise: Docker's defaults, a process limit and no-new-privileges."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from typing import Any
 
 from orch_runtime.kernel.user_namespace import highest_group
 
-# Docker's fourteen without NET_RAW (forging packets) and MKNOD (the six usual devices are there already).
+# Docker's default set. Device rules contain MKNOD; each network's router contains NET_RAW (docs/runtime.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
     "CAP_FSETID",
     "CAP_FOWNER",
+    "CAP_MKNOD",
+    "CAP_NET_RAW",
     "CAP_SETGID",
     "CAP_SETUID",
     "CAP_SETFCAP",

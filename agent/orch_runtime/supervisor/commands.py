@@ -11,6 +11,7 @@ import json
 import os
 import select
 
+from orch_runtime.child.reaper import ABORT_SIGNAL
 from orch_runtime.keeper import start_time
 from orch_runtime.kernel.descriptors import P_PIDFD
 from orch_runtime.supervisor.files import replace_file
@@ -53,12 +54,17 @@ class RunningCommand:
         self._loop.watch(output, self._on_output)
         self._loop.watch(self._pidfd, self._on_end)
 
-    def end_after(self, timeout_ms: int) -> None:
-        """Kill it when it runs for longer."""
+    def end_after(self, timeout_ms: int, *, has_reaper: bool = False) -> None:
+        """Kill it when it runs for longer. A reaper gets the chance to do that itself, and to clean up."""
 
         def on_timeout() -> None:
-            if not self._ended:
-                self._timed_out = True
+            if self._ended:
+                return
+            self._timed_out = True
+            if has_reaper:
+                os.kill(self.pid, ABORT_SIGNAL)
+                self._loop.later(HANG_UP_S, lambda: self.signal(9))
+            else:
                 self.signal(9)
 
         self._loop.later(timeout_ms / 1000, on_timeout)

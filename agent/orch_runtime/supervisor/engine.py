@@ -29,7 +29,7 @@ from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.estate import END_PREFIX
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
-from orch_runtime.supervisor.launch import check_plan, hand_over
+from orch_runtime.supervisor.launch import check_plan, hand_over, restrict_mknod
 from orch_runtime.supervisor.logs import LogPump
 
 TYPE_CHECKING = False
@@ -67,8 +67,9 @@ class Engine:
         self.publish: Callable[[dict[str, object]], None] = lambda _event: None
         self.on_other_exit: Callable[[int, int, int], None] = lambda _pid, _start, _status: None
         self.scratch = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        self._queue: list[Callable[[], None]] = []
-        self._in_flight = 0
+        self._queue: list[tuple[Container, Callable[[], None]]] = []
+        #: The containers that hold one of the MAX_IN_FLIGHT start slots.
+        self._starting: set[Container] = set()
         self.closing = False
 
     # ---- lookup ------------------------------------------------------------------------------------------------------
@@ -130,13 +131,23 @@ class Engine:
             except Exception as error:
                 self._abort(container, error)
 
-        if self._in_flight >= MAX_IN_FLIGHT:
-            self._queue.append(begin)
-        else:
-            self._in_flight += 1
+        self._queue.append((container, begin))
+        self._start_queued()
+
+    def _start_queued(self) -> None:
+        while self._queue and len(self._starting) < MAX_IN_FLIGHT:
+            container, begin = self._queue.pop(0)
+            self._starting.add(container)
             begin()
 
+    def _release_slot(self, container: Container) -> None:
+        self._starting.discard(container)
+        if self._queue:
+            # Not a direct call: a long queue of starts that all fail would exceed the recursion limit.
+            self.loop.later(0, self._start_queued)
+
     def _begin(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
+        plan = {**plan, "process": restrict_mknod(plan["process"], self.cgroups)}
         readers, stdin = hand_over(self.pool, container, plan, descriptors)
         child = container.child
         assert child is not None
@@ -240,23 +251,15 @@ class Engine:
             self._settle(container, names.STATUS_CREATED)
 
     def _settle(self, container: Container, status: str) -> None:
-        was_creating = container.status == names.STATUS_CREATING
+        self._release_slot(container)
         container.status = status
         waiting, container.on_settled = container.on_settled, []
-        if was_creating:
-            self._next()
         for callback in waiting:
             callback(None)
 
-    def _next(self) -> None:
-        if self._queue:
-            self._queue.pop(0)()
-        else:
-            self._in_flight -= 1
-
     def _abort(self, container: Container, error: Exception) -> None:
         """Undo a container that did not come to run: nothing of it stays."""
-        was_creating = container.status == names.STATUS_CREATING
+        self._release_slot(container)
         waiting, container.on_settled = container.on_settled, []
         child, container.child = container.child, None
         if child is not None:
@@ -265,8 +268,6 @@ class Engine:
             container.pidfd = -1
             self.pool.discard(child)
         self._forget(container)
-        if was_creating:
-            self._next()
         for callback in waiting:
             callback(error)
 

@@ -20,6 +20,7 @@ from orch_runtime.supervisor.commands import RECORD_PREFIX, KeptCommand, Running
 from orch_runtime.supervisor.container import read_request
 from orch_runtime.supervisor.engine import unix_ms
 from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.launch import restrict_mknod
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ class Execs:
     def collect(self, container: Container, request: dict[str, object], done: Done) -> None:
         """Run a command and collect what it writes; `done` gets what protocol.ExecResult carries.
 
+        If the request has `reap`, every process that the command starts ends with it.
+
         Raises:
             WrongState, InvalidConfig, Refused: it cannot be run.
         """
@@ -63,11 +66,12 @@ class Execs:
         limit = _integer(request, "max_output_bytes", 65536, 0, names.MAX_EXEC_OUTPUT_BYTES)
         timeout_ms = _integer(request, "timeout_ms", 30_000, 1, MAX_TIMEOUT_MS)
         confined = _confined(container, request)
+        reap = bool(request.get("reap"))
         output, output_writer = os.pipe2(os.O_CLOEXEC)
         status, status_writer = os.pipe2(os.O_CLOEXEC)
         streams: ExecStreams = {"standard": [-1, output_writer, output_writer], "console": -1, "rows": 0, "columns": 0}
         try:
-            pid, pidfd = self._fork(container, confined, streams, status_writer, is_kept=False)
+            pid, pidfd = self._fork(container, confined, streams, status_writer, is_kept=False, reap=reap)
         except BaseException:
             close_all([output, status])
             raise
@@ -75,7 +79,7 @@ class Execs:
             close_all([output_writer, status_writer])
         command = RunningCommand(self._engine, pid, pidfd, status, self._counted(done))
         command.collect(output, limit)
-        command.end_after(timeout_ms)
+        command.end_after(timeout_ms, has_reaper=reap)
 
     def run(
         self,
@@ -117,9 +121,17 @@ class Execs:
         return ended
 
     def _fork(
-        self, container: Container, confined: ProcessPlan, streams: ExecStreams, status: int, *, is_kept: bool
+        self,
+        container: Container,
+        confined: ProcessPlan,
+        streams: ExecStreams,
+        status: int,
+        *,
+        is_kept: bool,
+        reap: bool = False,
     ) -> tuple[int, int]:
         cgroups = self._engine.cgroups
+        confined = restrict_mknod(confined, cgroups)
         join = cgroups.exec_paths(container.cgroup)
         # A process is born into a process namespace, it cannot enter one: so its parent points there for a moment.
         process.setns(container.pidfd, process.CLONE_NEWPID, f"processes of {container.id}")
@@ -128,7 +140,14 @@ class Execs:
             if pid == 0:
                 try:
                     run_exec_child(
-                        container.pidfd, join, confined, streams, status, self._last_capability, is_kept=is_kept
+                        container.pidfd,
+                        join,
+                        confined,
+                        streams,
+                        status,
+                        self._last_capability,
+                        is_kept=is_kept,
+                        reap=reap,
                     )
                 finally:
                     os._exit(126)

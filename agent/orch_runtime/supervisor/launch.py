@@ -6,13 +6,15 @@ import marshal
 import os
 import resource
 
+from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import InvalidConfig, KernelError, Refused
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.plan import Plan
+    from orch_runtime.cgroups import CgroupBackend
+    from orch_runtime.plan import Plan, ProcessPlan
     from orch_runtime.supervisor.children import ChildPool
     from orch_runtime.supervisor.container import Container
 
@@ -45,6 +47,19 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
     if not isinstance(container_id, str) or not container_id or "/" in container_id or container_id.startswith("."):
         raise InvalidConfig("plan.id", f"{container_id!r} is not a container id")
     return container_id
+
+
+def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
+    """Remove CAP_MKNOD where no device rules would stop the process from opening the host's disks with it.
+
+    A process with CAP_SYS_ADMIN keeps it: it can mount the host's devices anyway.
+    """
+    masks = process["capabilities"].copy()
+    if cgroups.enforces_device_rules or masks["bounding"] >> NUMBERS["CAP_SYS_ADMIN"] & 1:
+        return process
+    for name in ("bounding", "effective", "permitted", "inheritable", "ambient"):
+        masks[name] &= ~(1 << NUMBERS["CAP_MKNOD"])
+    return {**process, "capabilities": masks}
 
 
 def open_netns(plan: Plan) -> int:
@@ -101,6 +116,8 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
         for position in (1, 2):
             reader, streams[position] = _make_pipe()
             readers.append(reader)
+            # A program can reopen /dev/stdout also after its entry point has switched to another user.
+            os.fchmod(reader, 0o622)
     if not plan.get("stdin"):
         return -1
     reader, streams[0] = _make_pipe()

@@ -53,7 +53,7 @@ def test_unknown_placeholders_are_left_alone() -> None:
 def test_capabilities_are_added_and_dropped() -> None:
     """ALL and names with and without CAP_ work as in Docker; an unknown name is refused."""
     assert set(capabilities([], [])) == set(DEFAULT_CAPABILITIES)
-    assert "CAP_NET_RAW" in capabilities(["net_raw"], [])
+    assert "CAP_NET_ADMIN" in capabilities(["net_admin"], [])
     assert capabilities(["CAP_CHOWN"], ["ALL"]) == ["CAP_CHOWN"]
     assert "CAP_KILL" not in capabilities(["ALL"], ["KILL"])
     with pytest.raises(TaskFailure, match="NET_SPELL"):

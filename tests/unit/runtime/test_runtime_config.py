@@ -37,9 +37,8 @@ def test_default_config_compiles() -> None:
 
 
 def test_default_capabilities() -> None:
-    """NET_RAW and MKNOD are not among the defaults; the rest of Docker's fourteen are."""
-    assert len(DEFAULT_CAPABILITIES) == 12
-    assert not {"CAP_NET_RAW", "CAP_MKNOD", "CAP_SYS_ADMIN"} & set(DEFAULT_CAPABILITIES)
+    """The default set is Docker's, whose containers show this mask in /proc/self/status."""
+    assert sum(1 << NUMBERS[name] for name in DEFAULT_CAPABILITIES) == 0xA80425FB
     assert set(DEFAULT_CAPABILITIES) <= set(NUMBERS)
 
 

@@ -1,0 +1,99 @@
+"""The parent of a health check inside its container: it kills and reaps whatever the check leaves behind.
+
+Without it, orphans go to the container's first process. Most programs never wait for them, and each zombie counts
+against the process limit. A subreaper adopts only orphans of its own PID namespace (prctl(2)), so the supervisor cannot
+do this from outside. Like the init process, the reaper is a fork of the supervisor that never calls execve.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import os
+
+from orch_runtime.capabilities import NUMBERS
+from orch_runtime.child.failure import SetupFailed
+from orch_runtime.kernel import process as kernel
+
+#: Tells the reaper to kill the check. The supervisor has no handler for it that a new fork could inherit.
+ABORT_SIGNAL: int = _signal.SIGALRM
+_NAME = b"orch-reaper"
+#: Fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
+_PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
+
+
+def rename_process() -> None:
+    """Replace this process's name and command line, so that a check such as `pgrep python` does not match it.
+
+    Call this while /proc is still the host's.
+    """
+    fields = _stat_fields("self")
+    start, end = int(fields[_ARGUMENTS_START]), int(fields[_ARGUMENTS_END])
+    try:
+        with open("/proc/self/comm", "wb", buffering=0) as name:
+            name.write(_NAME)
+        with open("/proc/self/mem", "wb", buffering=0) as memory:
+            os.pwrite(memory.fileno(), _NAME[: end - start - 1].ljust(end - start, b"\0"), start)
+    except OSError:
+        return  # Hardened kernels deny this. The check runs all the same.
+
+
+def fork_below_reaper() -> None:
+    """Fork, and return only in the child. The parent exits with the child's code once all descendants are gone.
+
+    Raises:
+        SetupFailed: the container cannot have another process.
+    """
+    _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
+    kernel.prctl(kernel.PR_SET_CHILD_SUBREAPER, 1)
+    kernel.prctl(kernel.PR_SET_PDEATHSIG, ABORT_SIGNAL)
+    try:
+        command = os.fork()
+    except OSError as error:
+        raise SetupFailed(f"cannot fork: {error.strerror}; raise the container's process limit (pids)") from error
+    if command == 0:
+        return
+    kernel.close_range(0)
+    only_kill = 1 << NUMBERS["CAP_KILL"]
+    kernel.set_capabilities(only_kill, only_kill, 0)
+    kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
+    code = _wait_for(command)
+    _kill_descendants()
+    os._exit(code if code >= 0 else 128 - code)
+
+
+def _wait_for(command: int) -> int:
+    """Reap children until `command` ends; return its exit code, or -N for signal N."""
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if pid == command:
+            return os.waitstatus_to_exitcode(status)
+        if pid == 0 and _signal.sigwait({_signal.SIGCHLD, ABORT_SIGNAL}) == ABORT_SIGNAL:
+            os.kill(command, _signal.SIGKILL)
+
+
+def _kill_descendants() -> None:
+    """Kill one generation after the other: the children of a dead child become ours."""
+    try:
+        while True:
+            os.waitpid(-1, os.WNOHANG)
+            children = [int(name) for name in os.listdir("/proc") if name.isdigit() and _is_child(name)]
+            if not children:
+                return
+            for pid in children:
+                os.kill(pid, _signal.SIGKILL)
+            for pid in children:
+                os.waitpid(pid, 0)
+    except ChildProcessError:
+        return  # The usual case, which needs no scan of /proc.
+
+
+def _is_child(pid: str) -> bool:
+    try:
+        return int(_stat_fields(pid)[_PARENT]) == os.getpid()
+    except (OSError, IndexError):
+        return False  # It has ended and was reaped, so it was not ours.
+
+
+def _stat_fields(pid: str) -> list[bytes]:
+    with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+        return file.read().rpartition(b")")[2].split()

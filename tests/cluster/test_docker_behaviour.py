@@ -1,0 +1,66 @@
+"""Containers behave as their authors know it from Docker: output, memory kills and health checks."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+
+from cluster.playground_driver import ORCH, Playground, wait_for
+from orch_proto import types_pb2 as types
+
+STACK = r"""
+services:
+  output:
+    image: test:1
+    command:
+      - sh
+      - -c
+      - |
+        printf 'caf\351\0\r\n\n'
+        yes € | head -n 10000 | tr -d '\n'; echo
+        head -c 5000000 /dev/zero | tr '\0' x; echo
+        printf '\377' >&2
+        printf 'no newline'
+    deploy: {restart_policy: {condition: none}}
+  survivor:
+    image: test:1
+    command: sh -c 'tail -c 256m /dev/zero; exit 0'
+    deploy: {restart_policy: {condition: on-failure}, resources: {limits: {memory: 16m}}}
+  checked:
+    image: test:1
+    stop_signal: KILL
+    healthcheck: {test: "sleep 1000 & echo check > /proc/1/fd/1", interval: 50ms, start_interval: 50ms}
+    deploy: {resources: {limits: {pids: 6}}}
+"""
+
+
+def logs(playground: Playground, *words: str) -> tuple[bytes, bytes]:
+    """The standard output and standard error of `orch logs`."""
+    environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
+    result = subprocess.run([ORCH, "logs", *words], env=environment, capture_output=True, check=True, timeout=60)
+    return result.stdout, result.stderr
+
+
+def wait_complete(playground: Playground, service: str) -> None:
+    """Waits until the service's only task has completed."""
+    wait_for(
+        lambda: [task.status.state for task in playground.tasks(service)] == [types.TASK_STATE_COMPLETE],
+        f"the completion of {service}",
+    )
+
+
+def test_output_exit_codes_and_health_checks(clean: Playground) -> None:
+    """Logs keep every byte, exit code 0 counts despite a memory kill, and checks do not use up the process limit."""
+    clean.deploy("same", STACK, "--detach")
+
+    wait_complete(clean, "same_output")
+    lines = [b"caf\xe9\0\r", b"", "€".encode() * 10_000, b"x" * 5_000_000, b"no newline"]
+    assert logs(clean, "--raw", "same_output") == (b"\n".join(lines), b"\xff")
+    prefixed, _ = logs(clean, "same_output")
+    assert [line.partition(b" | ")[2] for line in prefixed.split(b"\n")] == [*lines, b""]
+
+    wait_complete(clean, "same_survivor")
+    assert "out of memory: a process" in clean.orch("ps", "--all", "--no-trunc").stdout
+
+    wait_for(lambda: logs(clean, "--raw", "same_checked")[0].count(b"check") > 12, "more checks than processes")
+    assert len(clean.tasks("same_checked")) == 1
