@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, ask, family_of, inside, task
+from network.netlab import FRONT, ask, family_of, inside, ping, task, until
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_network.protocol import Task, TaskAddress
@@ -42,6 +42,14 @@ def capture(namespace: str) -> Iterator[list[bytes]]:
                     frames.append(frame)
 
 
+def is_reachable(namespace: str, address: str) -> bool:
+    """Whether an address answers a ping. A new link drops packets until the kernel has activated it."""
+    try:
+        return ping(namespace, address, timeout_s=0.2) == address
+    except TimeoutError:
+        return False
+
+
 def send_raw(namespace: str, protocol: int, header: bytes, destination: str) -> None:
     """Sends a header and `PAYLOAD` through a raw socket."""
     with inside(namespace), socket.socket(family_of(destination), socket.SOCK_RAW, protocol) as raw:
@@ -53,6 +61,7 @@ def test_untracked_packets_do_not_leave_their_network(lab: Lab, net: NetworkClie
     """Packets that belong to no connection never reach the node, and so no other network or host."""
     net.network_set(replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1", internal=internal))
     sender = net.attach(Task("a", (TaskAddress(FRONT.id, "10.0.1.5", "fd00:1::5"),), FRONT.id))
+    until(lambda: is_reachable(sender, FRONT.gateway))
     with capture(lab.node_path) as leaked:
         send_raw(sender, socket.IPPROTO_TCP, INVALID_TCP, lab.CLIENT_ADDRESS)
         send_raw(sender, socket.IPPROTO_ICMP, bytes(8), lab.NODE_ADDRESS)
@@ -65,6 +74,7 @@ def test_a_task_cannot_impersonate_another_host(lab: Lab, net: NetworkClient) ->
     """Packets with a forged source are dropped, and a forged ARP reply diverts no traffic."""
     net.network_set(FRONT)
     attacker, victim, peer = (net.attach(task(f"t{number}", f"10.0.1.{number}")) for number in (5, 6, 7))
+    until(lambda: is_reachable(attacker, "10.0.1.7"))
     with capture(peer) as received:
         for source in ("10.0.1.6", "10.0.1.1", "10.0.2.5", lab.NODE_ADDRESS, "10.0.1.5"):
             header = struct.pack(">B7xBB2x4s4s", 0x45, 64, 253, socket.inet_aton(source), socket.inet_aton("10.0.1.7"))

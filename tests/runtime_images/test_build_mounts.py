@@ -254,3 +254,20 @@ def test_wrong_mounts_name_their_line(builder: FolderBuilder, context: Context) 
         with pytest.raises(BuildError, match=r"Dockerfile:4") as caught:
             builder.build_folder(context(f"RUN --mount={options} true\n"))
         assert message in str(caught.value)
+
+
+def test_steps_have_no_raw_sockets_on_the_hosts_network(
+    builder: FolderBuilder, store: ImageStore, context: Context
+) -> None:
+    """Steps have Docker's capabilities and can use setuid programs, but cannot capture the node's traffic."""
+    show = "grep -E 'CapBnd|NoNewPrivs' /proc/self/status"
+    info = builder.build_folder(context(f"RUN {show} > /host\nRUN --network=none {show} > /none\n"))
+    assert text(store, info, "/none").split()[1::2] == ["00000000a80425fb", "0"]
+    assert text(store, info, "/host").split()[1::2] == ["00000000a80405fb", "0"]
+
+
+def test_the_builder_opens_no_device_that_a_step_made(builder: FolderBuilder, context: Context) -> None:
+    """A device node in place of /etc/passwd counts as a missing file. Opening this one would fail with ENXIO."""
+    steps = "RUN mkdir -p /etc; rm -f /etc/passwd; busybox mknod /etc/passwd c 60 0\nCOPY --chown=app Dockerfile /\n"
+    with pytest.raises(BuildError, match="has no 'app'"):
+        builder.build_folder(context(steps))

@@ -259,14 +259,14 @@ class Ran:
 
 async def orch(*arguments: str) -> Ran:
     """Runs a command in this loop."""
-    out, err = io.StringIO(), io.StringIO()
+    out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
     with redirect_stdout(out), redirect_stderr(err):
         try:
             result = main.resolve(list(arguments))
             status = result if isinstance(result, int) else await result
         except Exception as error:
             status = main.report(error)
-    return Ran(status, out.getvalue(), err.getvalue())
+    return Ran(status, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
 
 
 def spec_of(fake: FakeControl) -> StackSpec:

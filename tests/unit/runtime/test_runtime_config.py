@@ -74,7 +74,7 @@ def test_bind_below_a_stage_keeps_its_place() -> None:
         (lambda c: c["process"].update(cwd="rel"), "process.cwd", "absolute"),
         (lambda c: c["process"]["user"].update(uid=-1), "process.user.uid", "between"),
         (lambda c: c["process"].update(apparmorProfile="x"), "process.apparmorProfile", "not supported"),
-        (lambda c: c["process"]["capabilities"]["bounding"].append("CAP_X"), "capabilities.bounding[12]", "not a cap"),
+        (lambda c: c["process"]["capabilities"]["bounding"].append("CAP_X"), "capabilities.bounding[14]", "not a cap"),
         (lambda c: c["linux"]["namespaces"].append({"type": "user"}), "linux.namespaces[6].type", "not supported"),
         (lambda c: c["linux"]["namespaces"].pop(1), "linux.namespaces", "mount namespace"),
         (lambda c: (c.update(hostname="x"), c["linux"]["namespaces"].pop(2)), "hostname", "would change the host"),
