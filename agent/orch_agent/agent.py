@@ -32,6 +32,7 @@ from orch_agent.images.snapshots import Snapshots
 from orch_agent.images.store import ImageStore
 from orch_agent.managers import ManagerLine
 from orch_agent.metrics import NodeCollector, serve_metrics
+from orch_agent.mount_points import MountPoints
 from orch_agent.network_sync import NetworkSync
 from orch_agent.node_state import Membership
 from orch_agent.packets import JsonObject, PacketLink
@@ -131,6 +132,7 @@ class Agent:
         files.remove_tree(uploads)  # what was on its way when the node was killed
         self._snapshots = Snapshots(places.state_dir / "snapshots")
         self._volumes = VolumeStore(places.state_dir / "volumes")
+        self._mount_points = MountPoints(places.run_dir / "mounts")
         self._records = Records(places.run_dir / "tasks")
         self._reporter = StatusReporter()
         self._runtime_link = PacketLink(
@@ -168,6 +170,7 @@ class Agent:
             images=self._images,
             snapshots=self._snapshots,
             volumes=self._volumes,
+            mount_points=self._mount_points,
             network=self._network_link,
             records=self._records,
             log_folder=places.state_dir / "logs",
@@ -403,7 +406,7 @@ class Agent:
         )
 
     def _images_in_use(self) -> set[str]:
-        return {
+        return self._mount_points.image_ids() | {
             controller.image_id
             for controller in list(self.worker.controllers.values())
             if controller.image_id and not controller.is_put_away

@@ -50,6 +50,24 @@ class Volume:
     """RFC 3339."""
 
 
+def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Callable[[], None] = lambda: None) -> None:
+    """Copies a directory of an image into `data`, with owners and modes, if the image has that directory.
+
+    Raises:
+        PathProblem: the image's content cannot be copied.
+    """
+    tree = MergedTree(layers)
+    source = tree.lookup(path)
+    if source is None or not source.is_directory:
+        return
+    on_start()
+    writer = LayerWriter(str(data), ())
+    for node in tree.walk(source):
+        writer.copy(node, node.path[len(source.path.rstrip("/")) :], Attributes())
+    os.chown(data, source.status.st_uid, source.status.st_gid)
+    data.chmod(source.status.st_mode & 0o7777)
+
+
 class VolumeStore:
     """The volumes beneath one folder; safe for several threads and processes."""
 
@@ -143,19 +161,10 @@ class VolumeStore:
         if any(data.iterdir()):
             return
         try:
-            tree = MergedTree(layers)
-            source = tree.lookup(path)
-            if source is None or not source.is_directory:
-                return
-            mark.touch()
-            writer = LayerWriter(str(data), ())
-            for node in tree.walk(source):
-                writer.copy(node, node.path[len(source.path.rstrip("/")) :], Attributes())
+            copy_from_image(layers, path, data, on_start=mark.touch)
         except PathProblem as error:
             raise VolumeError(f"volume {name} cannot take over {path} of the image: {error}") from error
-        os.chown(data, source.status.st_uid, source.status.st_gid)
-        data.chmod(source.status.st_mode & 0o7777)
-        mark.unlink()
+        mark.unlink(missing_ok=True)
 
     def _read(self, name: str, folder: Path) -> Volume:
         try:

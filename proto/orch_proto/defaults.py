@@ -74,6 +74,12 @@ RESTART_BACKOFF_BASE_MS: Final = _integer(
     "default",
     "what a delay shorter than this doubles from, once the back-off begins",
 )
+VOLUME_MOUNT_TIMEOUT_MS: Final = _integer(
+    _G, "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not answer"
+)
+VOLUME_COPY_TIMEOUT_MS: Final = _integer(
+    _G, "copying image content to a mounted volume", 600_000, "ms", "limit", "many small files over a slow network"
+)
 OLD_TASK_WAIT_MS: Final = _integer(
     _G,
     "wait for the old task",

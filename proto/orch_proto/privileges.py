@@ -15,6 +15,7 @@ from typing import Final
 
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MountType
+from orch_proto.volume_drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
 
 PRIVILEGED: Final = "privileged"
 HOST_NETWORK: Final = "host-network"
@@ -44,6 +45,10 @@ _SENSITIVE: Final = (
 )  # fmt: skip
 #: Files of the node that containers may read: they say where it is, not who may do what.
 _HARMLESS_TO_READ: Final = frozenset({"/etc/localtime", "/etc/timezone"})
+#: Mount options that reach beyond the named device: to a second device, or to the whole node.
+_UNSAFE_DISK_OPTIONS: Final = (
+    "device=", "journal_dev=", "journal_path=", "logdev=", "rtdev=", "errors=panic", "fatal_errors=panic",
+)  # fmt: skip
 
 
 def wanted(container: ContainerSpec) -> tuple[str, ...]:
@@ -66,7 +71,22 @@ def wanted(container: ContainerSpec) -> tuple[str, ...]:
         for mount in container.mounts
         if mount.type == MountType.MOUNT_TYPE_BIND and is_sensitive(mount.source, read_only=mount.read_only)
     ]
+    for file_system in filter(None, map(file_system_of, container.mounts)):
+        words += needed_to_mount(file_system)
     return tuple(dict.fromkeys(words))
+
+
+def needed_to_mount(file_system: FileSystem) -> list[str]:
+    """Returns the policies that a volume's file system needs.
+
+    Types that are not known to be safe need ``privileged``: overlay, proc, devtmpfs and others expose the node.
+    """
+    if file_system.type in NETWORK_TYPES or file_system.type == "tmpfs":
+        return []
+    is_unsafe = any(option.startswith(_UNSAFE_DISK_OPTIONS) for option in file_system.options)
+    if file_system.type in DISK_TYPES and file_system.device.startswith("/dev/") and not is_unsafe:
+        return [f"{DEVICE}{file_system.device}"]
+    return [PRIVILEGED]
 
 
 def is_sensitive(source: str, *, read_only: bool, more: Collection[str] = ()) -> bool:

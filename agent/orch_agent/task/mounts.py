@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import TaskFailure
 from orch_agent.images.model import ImageInfo
+from orch_agent.mount_points import MountPoints
 from orch_agent.task.files import BindFile
 from orch_agent.volumes import VolumeError, VolumeStore
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.placeholders import NodeFacts, expand
+from orch_proto.volume_drivers import FileSystem, file_system_of
 from orch_runtime.config.mounts import SUBPATH_OPTION
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import open_in_root
@@ -60,6 +62,38 @@ def mounts_volume(task: objects.Task, volume: str, node: NodeFacts) -> bool:
     )
 
 
+def expanded_file_system(mount: types.Mount, task: objects.Task, node: NodeFacts) -> FileSystem | None:
+    """Returns the file system of a volume with its placeholders filled in, or None if it has none."""
+    if file_system_of(mount) is None:
+        return None
+    return FileSystem.parse({name: expand(value, task, node) for name, value in mount.volume.driver.options.items()})
+
+
+async def mount_volumes(
+    task: objects.Task, lower_dirs: Sequence[str], *, node: NodeFacts, points: MountPoints
+) -> dict[str, Path]:
+    """Mounts the volumes of a task that have driver options, and returns their mount points by target.
+
+    Raises:
+        TaskFailure: a volume cannot be mounted.
+    """
+    mounted = {}
+    for mount in task.spec.container.mounts:
+        file_system = expanded_file_system(mount, task, node)
+        if file_system is None:
+            continue
+        target = os.path.normpath(expand(mount.target, task, node))  # noqa: ASYNC240 - no I/O
+        name = expand(mount.source, task, node) or anonymous_name(task.id, target)
+        try:
+            mounted[mount.target] = point = await points.mount_volume(task.id, name, file_system)
+            if not mount.volume.no_copy and not mount.volume.subpath:
+                await points.populate(point, lower_dirs, target)
+        except (VolumeError, OSError) as error:
+            what = f"cannot mount volume {name} ({file_system.type} {file_system.device})"
+            raise TaskFailure(f"{what}: {error}", types.FAILURE_REASON_MOUNT) from error
+    return mounted
+
+
 def make_mounts(
     task: objects.Task,
     image: ImageInfo,
@@ -67,8 +101,11 @@ def make_mounts(
     *,
     node: NodeFacts,
     volumes: VolumeStore,
+    mounted: Mapping[str, Path],
 ) -> TaskMounts:
     """Makes the volumes that the task needs and lists its mounts, in the order of their targets.
+
+    `mounted` has the mount points of images and of volumes with driver options, by target.
 
     Raises:
         TaskFailure: a source is missing or cannot be used.
@@ -83,11 +120,13 @@ def make_mounts(
                 mounts[target] = _bind(mount, source, target)
             case types.MOUNT_TYPE_TMPFS:
                 mounts[target] = _tmpfs(mount, target)
+            case types.MOUNT_TYPE_IMAGE:
+                mounts[target] = _bind_part(str(mounted[mount.target]), mount.image.subpath, target, read_only=True)
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
                     source = anonymous_name(task.id, target)
                     anonymous.append(source)
-                mounts[target] = _volume(mount, source, target, lower_dirs, volumes)
+                mounts[target] = _volume(mount, source, target, lower_dirs, volumes, point=mounted.get(mount.target))
             case _:
                 raise TaskFailure(
                     f"mount at {target}: this node cannot mount type {types.MountType.Name(mount.type)}",
@@ -127,22 +166,35 @@ def _tmpfs(mount: types.Mount, target: str) -> OciMount:
     return {"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}
 
 
-def _volume(mount: types.Mount, name: str, target: str, lower_dirs: Sequence[str], volumes: VolumeStore) -> OciMount:
+def _volume(
+    mount: types.Mount,
+    name: str,
+    target: str,
+    lower_dirs: Sequence[str],
+    volumes: VolumeStore,
+    *,
+    point: Path | None = None,
+) -> OciMount:
     try:
         volume = volumes.ensure(
             name,
             labels=dict(mount.volume.labels),
             image_layers=lower_dirs,
             image_path=target,
-            nocopy=mount.volume.no_copy,
+            nocopy=mount.volume.no_copy or point is not None,
         )
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error
-    options = ["rbind", "ro" if mount.read_only else "rw", "rprivate"]
-    if mount.volume.subpath:
+    if mount.volume.subpath and point is None:
         _check_subpath(volume.path, mount.volume.subpath, f"mount at {target}: volume {name}")
-        options.append(SUBPATH_OPTION + mount.volume.subpath)
-    return {"destination": target, "type": "bind", "source": volume.path, "options": options}
+    return _bind_part(str(point or volume.path), mount.volume.subpath, target, read_only=mount.read_only)
+
+
+def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> OciMount:
+    options = ["rbind", "ro" if read_only else "rw", "rprivate"]
+    if subpath:
+        options.append(SUBPATH_OPTION + subpath)
+    return {"destination": target, "type": "bind", "source": source, "options": options}
 
 
 def _check_subpath(folder: str, subpath: str, what: str) -> None:

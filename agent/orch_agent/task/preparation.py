@@ -17,6 +17,7 @@ from orch_agent.images.errors import ImageError, ImageNotFound
 from orch_agent.images.model import ImageConfig, ImageInfo
 from orch_agent.images.snapshots import Snapshots
 from orch_agent.images.store import ImageStore
+from orch_agent.mount_points import MountPoints
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.registry_logins import login_of
 from orch_agent.runtime import ContainerRequest
@@ -26,7 +27,7 @@ from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.needs import Needs, needs_of
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.task.record import Records
-from orch_agent.volumes import VolumeNotFound, VolumeStore
+from orch_agent.volumes import VolumeError, VolumeNotFound, VolumeStore
 from orch_agent.worker.assignments import Holdings
 from orch_network import protocol as network_protocol
 from orch_proto import defaults
@@ -34,7 +35,9 @@ from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.families import by_family
+from orch_proto.image_mounts import image_mounts, mounted_image
 from orch_proto.placeholders import NodeFacts
+from orch_proto.volume_drivers import file_system_of
 from orch_rpc import logs
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LogOptions, OverlayRootfs
@@ -121,6 +124,7 @@ class Preparation:
         node: facts for templates.
         held: gives what is assigned now.
         images, snapshots, volumes: the node's stores.
+        mount_points: mounts images, and volumes with driver options.
         network: link to the network process.
         records: gives each task its folder.
         log_folder: where logs are kept.
@@ -139,6 +143,7 @@ class Preparation:
         images: ImageStore,
         snapshots: Snapshots,
         volumes: VolumeStore,
+        mount_points: MountPoints,
         network: PacketLink,
         records: Records,
         log_folder: Path,
@@ -153,6 +158,7 @@ class Preparation:
         self._images = images
         self._snapshots = snapshots
         self._volumes = volumes
+        self._mount_points = mount_points
         self._network = network
         self._records = records
         self._log_folder = log_folder
@@ -179,7 +185,8 @@ class Preparation:
         attaching = asyncio.get_running_loop().create_task(self._attach(task, needs))
         try:
             await self._bring_image(task)
-            made = await asyncio.to_thread(self._prepare_files, task, needs)
+            mounted = await self._mount_images(task) | await self._mount_volumes(task)
+            made = await asyncio.to_thread(self._prepare_files, task, needs, mounted)
             netns_path = await attaching
         except BaseException:
             attaching.cancel()
@@ -204,6 +211,12 @@ class Preparation:
     async def release(self, task: objects.Task) -> None:
         """Removes the task's root file system and anonymous volumes; its log and record stay."""
         await asyncio.to_thread(self._release_files, task)
+        if task.spec.container.mounts:
+            await self._mount_points.release(lambda task_id: task_id == task.id)
+
+    async def sweep_mounts(self, live: Collection[str]) -> None:
+        """Unmounts what an earlier agent mounted for tasks that are gone. `live` may grow in the meantime."""
+        await self._mount_points.release(lambda task_id: task_id not in live)
 
     def sweep(self, live: Collection[str]) -> None:
         """Removes the root file systems of tasks that are not alive."""
@@ -254,6 +267,27 @@ class Preparation:
                 raise error from None
             log.warning("image.registry_failed", image=name, why=str(error), instead="another node gave it")
 
+    async def _mount_images(self, task: objects.Task) -> dict[str, Path]:
+        """Fetches and mounts the images of a task's image mounts; returns their mount points by target."""
+        mounted = {}
+        for mount in image_mounts(task.spec.container):
+            holder = objects.Task(id=task.id, stack_id=task.stack_id)
+            holder.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
+            await self._bring_image(holder)
+            image, layers = await asyncio.to_thread(self._use_image, holder)
+            try:
+                mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
+            except (VolumeError, OSError) as error:
+                raise TaskFailure(f"cannot mount image {mount.source}: {error}", types.FAILURE_REASON_MOUNT) from error
+        return mounted
+
+    async def _mount_volumes(self, task: objects.Task) -> dict[str, Path]:
+        if not any(map(file_system_of, task.spec.container.mounts)):
+            return {}
+        await asyncio.to_thread(check_policy, task, self._policies, self._node, self._own_folders)
+        _, layers = await asyncio.to_thread(self._use_image, task)
+        return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points)
+
     # ---- in a thread -------------------------------------------------------------------------------
 
     def _resolve(self, task: objects.Task) -> ImageInfo:
@@ -263,11 +297,14 @@ class Preparation:
         except ImageError as error:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 
-    def _prepare_files(self, task: objects.Task, needs: Needs) -> _Files:
-        check_policy(task, self._policies, self._node, self._own_folders)
+    def _use_image(self, task: objects.Task) -> tuple[ImageInfo, tuple[str, ...]]:
         image = self._resolve(task)
         self._images.mark_used(image.id)
-        lower = self._images.lower_dirs(image)
+        return image, self._images.lower_dirs(image)
+
+    def _prepare_files(self, task: objects.Task, needs: Needs, mounted: dict[str, Path]) -> _Files:
+        check_policy(task, self._policies, self._node, self._own_folders)
+        image, lower = self._use_image(task)
         binds = files.write_task_files(
             self._records.folder(task.id),
             task,
@@ -276,7 +313,7 @@ class Preparation:
             secrets=needs.secrets,
             configs=needs.configs,
         )
-        made = mounts.make_mounts(task, image, lower, node=self._node, volumes=self._volumes)
+        made = mounts.make_mounts(task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted)
         upper, work = self._snapshots.prepare(task.id)
         self.log_path(task.id).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import TaskFailure
+from orch_agent.task.mounts import expanded_file_system
 from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
 from orch_proto import objects_pb2 as objects
 from orch_proto import privileges
@@ -32,6 +33,8 @@ def check_policy(
     spec = task.spec.container
     asked = list(privileges.wanted(spec))
     for mount in spec.mounts:
+        if file_system := expanded_file_system(mount, task, node):
+            asked += privileges.needed_to_mount(file_system)
         if mount.type == types.MOUNT_TYPE_BIND:
             real = os.path.realpath(expand(mount.source, task, node))
             if privileges.is_sensitive(real, read_only=mount.read_only, more=own_folders):

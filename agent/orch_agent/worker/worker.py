@@ -305,6 +305,7 @@ class Worker:
             if step_containers.is_abandoned(container_id):
                 await self._around.runtime.delete_now(container_id)
         await asyncio.to_thread(self._preparation.sweep, set(self.controllers))
+        self._group.create_task(self._preparation.sweep_mounts(self.controllers))
 
     def _adopt(self, record: Record, found: ContainerView | None) -> None:
         if found is not None and found.being_made:

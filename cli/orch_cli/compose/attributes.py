@@ -190,7 +190,7 @@ PORT: Final[Table] = {
 }
 
 VOLUME_USE: Final[Table] = {
-    "type": yes(note="volume, bind, tmpfs"),
+    "type": yes(note="volume, bind, tmpfs, image"),
     "source": yes(),
     "target": yes(note="an absolute path"),
     "read_only": yes(),
@@ -213,7 +213,7 @@ VOLUME_USE: Final[Table] = {
         },
     ),
     "tmpfs": yes(Shape.TABLE, children={"size": yes(), "mode": yes(note="octal")}),
-    "image": later("image mounts"),
+    "image": yes(Shape.TABLE, "always read-only", {"subpath": yes(note="a directory or file of the image")}),
     "cluster": never("cluster volumes (CSI) are not part of orch"),
 }
 
@@ -480,10 +480,10 @@ NETWORK: Final[Table] = {
 VOLUME: Final[Table] = {
     "name": yes(),
     "external": yes(SCALAR | Shape.TABLE, "kept under its own name", {"name": yes(note="an old form of `name`")}),
-    "driver": yes(note="local; others are refused"),
+    "driver": yes(note="local; with any other, a warning, and tasks stay pending as in Swarm without the plugin"),
     "driver_opts": yes(
         Shape.PAIRS,
-        note="type: none, o: bind, device: /folder of the node; others (nfs, cifs) are refused: mount them there",
+        note="type, device and o: NFS, CIFS, tmpfs, block devices, binds; see [volumes.md](volumes.md)",
     ),
     "labels": yes(LABELS),
     "x-cluster-spec": warn("cluster volumes (CSI) are not part of orch"),

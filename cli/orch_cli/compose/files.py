@@ -15,11 +15,13 @@ from orch_cli.compose.units import parse_size_bytes
 from orch_cli.compose.view import View, variable_hint
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
+    MOUNT_TYPE_IMAGE,
     MOUNT_TYPE_TMPFS,
     MOUNT_TYPE_VOLUME,
     BindOptions,
     ConfigReference,
     FileTarget,
+    ImageMountOptions,
     Mount,
     SecretReference,
     TmpfsOptions,
@@ -143,12 +145,12 @@ def _named_volume(
         return Mount(type=MOUNT_TYPE_BIND, source=path, target=target, read_only=read_only or is_fixed)
     project.used_volumes.add(source)
     labels = item.labels if item.external else project.labels(item.labels)
-    options = VolumeOptions(no_copy=no_copy, labels=labels)
+    options = VolumeOptions(no_copy=no_copy, labels=labels, driver=project.volume_drivers.get(source))
     return Mount(type=MOUNT_TYPE_VOLUME, source=item.name, target=target, read_only=read_only, volume=options)
 
 
 def _long(view: View, project: Project) -> Mount | None:
-    kind = view.choice("type", ("volume", "bind", "tmpfs"), " or not supported yet as a type of mount")
+    kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported yet as a type of mount")
     target = view.text("target")
     source = view.text("source")
     if kind is None or target is None:
@@ -156,7 +158,7 @@ def _long(view: View, project: Project) -> Mount | None:
             if not view.has(key):
                 view.error(key, f"{key} is missing", "a long mount needs type and target", f"add {key}:")
         return None
-    for other in ("bind", "volume", "tmpfs"):
+    for other in ("bind", "volume", "tmpfs", "image"):
         if other != kind and view.has(other):
             view.error(other, f"does not go with type {kind}", "the options belong to another type", "remove them")
     read_only = view.boolean("read_only") or False
@@ -166,12 +168,22 @@ def _long(view: View, project: Project) -> Mount | None:
         options = view.view("tmpfs")
         tmpfs = TmpfsOptions(size_bytes=options.size_bytes("size") or 0, mode=options.octal("mode") or 0)
         return Mount(type=MOUNT_TYPE_TMPFS, target=target, read_only=read_only, tmpfs=tmpfs)
+    if kind == "image":
+        return _long_image(view, source, target)
     if kind == "bind":
         if source is None:
             view.error("source", "source is missing", "a bind mount needs a path of the host", "add source:")
             return None
         return _long_bind(view, source, target, project, read_only=read_only)
     return _long_volume(view, source, target, project, read_only=read_only)
+
+
+def _long_image(view: View, source: str | None, target: str) -> Mount | None:
+    if source is None:
+        view.error("source", "source is missing", "an image mount needs the name of an image", "add source:")
+        return None
+    options = ImageMountOptions(subpath=view.view("image").text("subpath", empty=True) or "")
+    return Mount(type=MOUNT_TYPE_IMAGE, source=source, target=target, read_only=True, image=options)
 
 
 def _long_volume(view: View, source: str | None, target: str, project: Project, *, read_only: bool) -> Mount | None:

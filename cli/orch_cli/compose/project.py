@@ -14,11 +14,11 @@ from orch_cli.compose.nodes import MapNode, ScalarNode
 from orch_cli.compose.report import Report
 from orch_cli.compose.view import View
 from orch_cli.network_options import ENCRYPTED_OPTION, MTU_OPTION
-from orch_proto import defaults, file_templates
+from orch_proto import defaults, file_templates, volume_drivers
 from orch_proto.network_needs import DIRECT_DRIVERS, HOST, NONE
 from orch_proto.placeholders import fill_in
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
-from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
+from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
 
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 IMAGE_LABEL: Final = "com.docker.stack.image"
@@ -56,6 +56,8 @@ class Project:
     configs: dict[str, Item] = field(default_factory=dict)
     #: Volumes that are folders of the node: their path, and whether it is read only.
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
+    #: Volumes with driver options, or with a driver other than the local one.
+    volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
     #: The stack is only checked, so secrets and configs need not be available.
@@ -254,40 +256,39 @@ def read_volumes(root: View, project: Project) -> dict[str, VolumeSpec]:
     for key, view in root.named("volumes"):
         item = _item(view, key, project.stack, placeholders=True)
         _reject_with_external(view, item, ("driver", "driver_opts", "labels"))
-        if view.has("driver_opts"):
-            _read_bound_volume(view.view("driver_opts"), key, project)
-        driver = view.text("driver")
-        if driver not in (None, "local", "default"):
-            view.error(
-                "driver",
-                f"the volume driver {driver!r} is not supported",
-                "orch has local volumes",
-                "write local, or leave it out",
-            )
+        driver = _read_volume_driver(view, key, project)
+        if driver.options or driver.name != volume_drivers.LOCAL:
+            project.volume_drivers[key] = driver
         project.volumes[key] = item
-        specs[key] = VolumeSpec(
-            annotations=Annotations(name=item.name, labels=project.labels(item.labels)), driver="local"
-        )
+        annotations = Annotations(name=item.name, labels=project.labels(item.labels))
+        specs[key] = VolumeSpec(annotations=annotations, driver=driver.name, driver_options=driver.options)
     return specs
 
 
-def _read_bound_volume(options: View, key: str, project: Project) -> None:
-    """``driver_opts`` of docker's local driver, as far as they bind a folder."""
-    words = (options.text("o") or "").split(",")
-    device = options.text("device") or ""
-    if (options.text("type") or "none") not in ("none", "bind") or not {"bind", "rbind"} & set(words):
-        options.error(
-            "",
-            "the node mounts no file systems for volumes",
-            "a volume can be a folder of the node: type: none, o: bind, device: /folder",
-            "mount the file system on the nodes, and bind its folder",
+def _read_volume_driver(view: View, key: str, project: Project) -> VolumeDriverConfig:
+    """Reads ``driver`` and ``driver_opts``. A volume that binds a directory goes to `Project.bound_volumes`."""
+    name = view.text("driver", empty=True) or ""
+    options = view.label_pairs("driver_opts")
+    if not volume_drivers.is_local_driver(name):
+        view.warn(
+            "driver",
+            f"tasks that mount this volume will stay pending: no node has the volume plugin {name!r}",
+            "orch does not support volume plugins",
+            "use the local driver; its driver_opts can mount NFS, CIFS and block devices",
         )
-    elif not device.startswith("/"):
-        options.error("device", "is no absolute path", "a folder of the node is bound", "write device: /folder")
-    for name in options.node.entries:
-        if name not in ("type", "o", "device"):
-            options.warn(name, "has no effect", "known are type, o and device")
-    project.bound_volumes[key] = (os.path.normpath(device), "ro" in words)
+        return VolumeDriverConfig(name=name, options=options)
+    place = view.view("driver_opts")
+    for unknown in sorted(options.keys() - volume_drivers.LOCAL_OPTIONS):
+        place.warn(unknown, "has no effect", "the local driver takes type, device and o")
+    options = {option: options[option] for option in volume_drivers.LOCAL_OPTIONS if options.get(option)}
+    file_system = volume_drivers.FileSystem.parse(options)
+    if file_system.is_bind and file_system.device:
+        # Like Compose, resolve a relative path against the directory of the file.
+        project.bound_volumes[key] = (project.path(file_system.device), "ro" in file_system.options)
+    elif options and (problem := volume_drivers.options_problem(options)):
+        hint = "for example type: nfs, device: ':/export', o: addr=SERVER"
+        view.warn("driver_opts", "a service that mounts this volume cannot be deployed", problem, hint)
+    return VolumeDriverConfig(name=volume_drivers.LOCAL, options=options)
 
 
 # ---- secrets and configs -----------------------------------------------------------------------------

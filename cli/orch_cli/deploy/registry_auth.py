@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_cli.errors import CliError
+from orch_proto.image_mounts import all_images
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.registries import login_name, registry_of
 from orch_proto.specs_pb2 import SecretSpec, StackSpec
@@ -16,7 +17,8 @@ def add_logins(spec: StackSpec) -> None:
     Raises:
         CliError: the file of logins, or a helper that it names, cannot be used.
     """
-    for registry in sorted({registry_of(service.task.container.image) for service in spec.services}):
+    images = [each.image for service in spec.services for each in all_images(service.task.container)]
+    for registry in sorted(set(map(registry_of, images))):
         try:
             found = docker_logins.find(registry)
         except docker_logins.LoginsUnusable as error:

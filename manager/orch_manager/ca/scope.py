@@ -16,8 +16,9 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import Reader
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task
-from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, StackSpec, VolumeSpec
 from orch_proto.types_pb2 import MountType
+from orch_proto.volume_drivers import file_system_of
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import NotFound, PermissionDenied
@@ -67,6 +68,8 @@ class StackScope:
         for name in (*spec.external_secrets, *spec.external_configs, *spec.external_networks):
             if name not in _SHARED_NETWORKS:
                 _require(prefix, f"{name}, which is not the stack's own", name)
+        for volume in spec.volumes:
+            _check_volume(prefix, volume)
         for service in spec.services:
             self._service(prefix, service)
 
@@ -74,11 +77,13 @@ class StackScope:
         word = request.spec.WhichOneof("spec") or ""
         spec = getattr(request.spec, word)
         _require(prefix, f"{word} {spec.annotations.name}", spec.annotations.name)
+        _check_volume(prefix, request.spec.volume)
         if isinstance(spec, ServiceSpec):
             self._service(prefix, spec)
 
     def _update(self, prefix: str, request: control.UpdateRequest) -> None:
         self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.id))
+        _check_volume(prefix, request.spec.volume)
         if request.spec.WhichOneof("spec") == "service":
             self._service(prefix, request.spec.service)
 
@@ -150,10 +155,23 @@ class StackScope:
             )
 
 
+def _check_volume(prefix: str, spec: VolumeSpec) -> None:
+    """Applies the limit on file systems to volume objects too, because mounts inherit their options."""
+    if spec.driver_options and spec.driver_options.get("type") != "tmpfs":
+        raise PermissionDenied(
+            f"cannot define volume {spec.annotations.name}",
+            f"it has driver options, and you are limited to stacks that begin with {prefix!r}",
+            "ask an admin to deploy it, or leave out driver_opts",
+        )
+
+
 def _powers(container: ContainerSpec) -> Iterable[str]:
     """What would let a service touch more than its own stack."""
     if any(mount.type == MountType.MOUNT_TYPE_BIND for mount in container.mounts):
         yield "a bind mount of the node's files"
+    for file_system in filter(None, map(file_system_of, container.mounts)):
+        if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks
+            yield f"a volume of type {file_system.type}"
     if container.cap_add:
         yield "additional capabilities"
     if container.devices:

@@ -17,10 +17,11 @@ from orch_manager.control.nodes import NodeRules, removal_refusal
 from orch_manager.control.policies import check_policies
 from orch_manager.control.queries import kind_of, label_of, name_of, resolve
 from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode
-from orch_manager.control.stacks.images import Pin, look_up
+from orch_manager.control.stacks.images import apply_pins, look_up, pins_of
 from orch_manager.control.stacks.ports import check_ports
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
+from orch_manager.control.volume_options import inherit_drivers
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
 from orch_manager.orchestrator.dependencies import begin_waiting
@@ -32,6 +33,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
+from orch_proto.image_mounts import all_images
 from orch_proto.modes import is_global, is_job
 from orch_proto.objects_pb2 import (
     Cluster,
@@ -151,15 +153,15 @@ class Objects:
             secret.secret_id = found.id
         for config in container.configs:
             config.config_id = resolve(self._store, Config, config.config_id or config.config_name).id
-        kept = {container.image: Pin.of(resolved.task)} if container.image_digest else {}
+        inherit_drivers(self._store, container)
         facts = await look_up(
             self._calls,
-            {container.image: container.pull_policy},
+            {each.image: each.pull_policy for each in all_images(container)},
             what=what,
-            kept=kept,
+            kept=pins_of(resolved.task),
             login_for=lambda image: login_for(self._store, image),
         )
-        facts.pins[container.image].put_on(resolved.task)
+        apply_pins(facts.pins, resolved.task)
         return resolved
 
     # ---- update --------------------------------------------------------------------------------------

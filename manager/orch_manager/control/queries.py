@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from orch_manager import tasks as states
+from orch_manager.control.volume_options import hide_passwords
 from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import Reader
@@ -158,6 +159,7 @@ def public(item: StoreObject) -> Object:
         shown = copied_node
     wrapper = Object()
     getattr(wrapper, label_of(type(item))).CopyFrom(shown)
+    hide_passwords(getattr(wrapper, label_of(type(item))))
     return wrapper
 
 

@@ -134,7 +134,9 @@ class ControlService(ControlServicer):
     ) -> control.ScaleServicesResponse:
         """Sets replicas."""
         del context
-        return control.ScaleServicesResponse(services=await self._objects.scale(request))
+        return control.ScaleServicesResponse(
+            services=[public(each).service for each in await self._objects.scale(request)]
+        )
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
         """Streams changes."""

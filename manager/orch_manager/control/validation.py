@@ -51,6 +51,7 @@ from orch_proto.types_pb2 import (
     UpdateConfig,
     UpdateOrder,
 )
+from orch_proto.volume_drivers import file_system_of, options_problem
 
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.
@@ -211,8 +212,10 @@ def _container(container: ContainerSpec) -> Problems:
             yield "nothing can be mounted over /"
         if mount.type == MountType.MOUNT_TYPE_BIND and not mount.source.startswith("/"):
             yield f"bind mount source '{mount.source}' must be absolute"
-        if mount.type == MountType.MOUNT_TYPE_IMAGE:
-            yield "image mounts are not supported yet"
+        if mount.type == MountType.MOUNT_TYPE_IMAGE and not mount.source:
+            yield f"the image mount at {mount.target} names no image"
+        if file_system_of(mount) and (problem := options_problem(mount.volume.driver.options)):
+            yield f"driver_opts of volume {mount.source}: {problem}"
     yield from (f"two mounts have the target {target}" for target in dict.fromkeys(_twice(targets)))
     files = [posixpath.join("/run/secrets", each.file.path or each.secret_name) for each in container.secrets]
     files += [posixpath.join("/", each.file.path or each.config_name) for each in container.configs]
@@ -346,8 +349,6 @@ def config(spec: ConfigSpec) -> Problems:
 def volume(spec: VolumeSpec) -> Problems:
     """Problems of a volume."""
     yield from _object_name(spec.annotations.name, "volume", 255)
-    if spec.driver not in ("", "local"):
-        yield f"driver {spec.driver} is not supported: use local"
 
 
 def cluster(spec: ClusterSpec) -> Problems:

@@ -24,6 +24,7 @@ from orch_proto.dispatcher_pb2 import (
     AssignmentSetType,
     ServiceEndpoints,
 )
+from orch_proto.image_mounts import all_images
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
@@ -41,8 +42,9 @@ def _needs(reader: Reader, task: Task) -> frozenset[Key]:
     keys: set[Key] = {(Network, attachment.network_id) for attachment in task.networks}
     keys |= {(Secret, secret.secret_id) for secret in container.secrets}
     keys |= {(Config, config.config_id) for config in container.configs}
-    if login := login_secret(reader, container.image, stack_name(reader, task.stack_id)):
-        keys.add((Secret, login.id))
+    for each in all_images(container):
+        if login := login_secret(reader, each.image, stack_name(reader, task.stack_id)):
+            keys.add((Secret, login.id))
     return frozenset(keys)
 
 

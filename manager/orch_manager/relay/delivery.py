@@ -14,6 +14,7 @@ from orch_manager.scheduler.constraints import normal_architecture
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import FetchImageRequest
+from orch_proto.image_mounts import all_images
 from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, NodeCall, RelayCall
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc import logs
@@ -88,7 +89,8 @@ class ImageDelivery:
         if self._errands.fetches(request.node_id, request.image_id):
             return
         for task in self._store.find(Task, node_id=request.node_id):
-            if task.spec.container.image_digest == request.image_id and states.is_wanted(task):
+            digests = [each.image_digest for each in all_images(task.spec.container)]
+            if request.image_id in digests and states.is_wanted(task):
                 return
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 

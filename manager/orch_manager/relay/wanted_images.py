@@ -8,6 +8,7 @@ from orch_manager import tasks as states
 from orch_manager.store.tables import Reader
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
+from orch_proto.image_mounts import all_images
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.authorization import current_call
@@ -47,11 +48,11 @@ def wanted_images(reader: Reader, request: WantedImagesRequest) -> WantedImagesR
 
 def _containers(reader: Reader) -> Iterator[ContainerSpec]:
     for service in reader.all(Service):
-        yield service.spec.task.container
-        yield service.previous_spec.task.container
+        yield from all_images(service.spec.task.container)
+        yield from all_images(service.previous_spec.task.container)
     for task in reader.all(Task):
         if states.is_wanted(task):
-            yield task.spec.container
+            yield from all_images(task.spec.container)
 
 
 def _plain(name: str) -> str:

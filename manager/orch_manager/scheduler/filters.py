@@ -13,6 +13,7 @@ from orch_manager.scheduler.nodes import NodeInfo, host_ports
 from orch_proto import network_needs, privileges
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.published_ports import HostPort, ports_clash
+from orch_proto.volume_drivers import missing_plugin
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,7 @@ class Demand:
     generic: tuple[tuple[str, int], ...] = ()
     privileges: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
+    volume_plugin: str = ""
 
     @staticmethod
     def of(task: Task) -> Demand:
@@ -53,6 +55,7 @@ class Demand:
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.wanted(task.spec.container),
+            volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
         )
 
@@ -72,6 +75,10 @@ def _resources(demand: Demand, info: NodeInfo) -> str:
         if info.free_generic(kind, count) is None:
             return f"insufficient {kind}"
     return ""
+
+
+def _plugin(demand: Demand, _info: NodeInfo) -> str:
+    return f"missing volume plugin {demand.volume_plugin}" if demand.volume_plugin else ""
 
 
 def _constraints(demand: Demand, info: NodeInfo) -> str:
@@ -122,6 +129,7 @@ Filter = Callable[[Demand, NodeInfo], str]
 FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("ready", _ready),
     ("resource", _resources),
+    ("plugin", _plugin),
     ("constraint", _constraints),
     ("platform", _platform),
     ("policy", _policy),

@@ -64,6 +64,9 @@ class ScriptedStores(ScriptedPreparation):
     def sweep(self, _live: Collection[str]) -> None:
         """Nothing is there."""
 
+    async def sweep_mounts(self, _live: Collection[str]) -> None:
+        pass
+
     def sweep_logs(self, _known: Collection[str]) -> None:
         """Nothing is there."""
 

@@ -26,17 +26,37 @@ def test_a_part_of_a_volume() -> None:
     assert (mount.type, mount.volume.subpath) == (MOUNT_TYPE_VOLUME, "a/b")
 
 
+def test_driver_options_reach_the_mount() -> None:
+    """The node learns the file system from the mount, and other stacks learn it from the volume."""
+    options = {"type": "nfs", "o": "addr=files,rw", "device": ":/export"}
+    spec = load(SERVICE.format(use="'data:/d'", volume={"driver_opts": options})).spec
+    assert spec.services[0].task.container.mounts[0].volume.driver.options == options
+    assert spec.volumes[0].driver_options == options
+
+
+def test_a_plugin_driver_is_accepted_with_a_warning() -> None:
+    """Swarm accepts any driver name, and leaves the tasks pending."""
+    loaded = load(SERVICE.format(use="'data:/d'", volume="{driver: cloudplug}"))
+    assert loaded.spec.services[0].task.container.mounts[0].volume.driver.name == "cloudplug"
+    assert "will stay pending" in str(loaded.warnings)
+
+
+def test_a_service_can_opt_out_of_volume_affinity() -> None:
+    """`x-orch.volume: any` is a matter of placement, so changing it restarts no task."""
+    spec = load("services: {web: {image: x, x-orch: {volume: any}}}").spec
+    assert spec.services[0].task.placement.ignore_volume_location
+
+
 @pytest.mark.parametrize(
     ("use", "volume", "said"),
     [
-        ("'data:/d'", "{driver_opts: {type: nfs, o: 'addr=10.0.0.1', device: ':/x'}}", "mounts no file systems"),
-        ("'data:/d'", "{driver_opts: {type: none, o: bind, device: data}}", "no absolute path"),
+        ("{type: image, target: /d}", "", "source is missing"),
         ("'data:/d'", "{external: true, driver_opts: {o: bind, device: /x}}", "together with external"),
         ("{type: volume, source: data, target: /d, volume: {subpath: ../x}}", "", "no path within the volume"),
     ],
 )
 def test_what_cannot_be_mounted(use: str, volume: str, said: str) -> None:
-    """Other file systems, and paths that lead elsewhere, are refused with the way out."""
+    """Incomplete mounts, and paths that lead elsewhere, are refused with the way out."""
     found = problems(SERVICE.format(use=use, volume=volume))
     assert len(found) == 1, found
     assert said in found[0]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from orch_manager.control.volume_options import hide_passwords
 from orch_proto.control_pb2 import FieldChange
 
 #: Fields of a service that tasks are made from; placement alone keeps tasks whose node still fits, and
@@ -15,7 +17,7 @@ from orch_proto.control_pb2 import FieldChange
 _TASK_FIELDS: Final = ("task.", "endpoint.ports", "endpoint.mode")
 _NO_RESTART: Final = ("task.placement", "task.resources.limits", "task.disconnect_grace_ms")
 #: Values that must not be shown: an environment often holds passwords.
-_HIDDEN: Final = ("task.container.env", "data")
+_HIDDEN: Final = ("task.container.env", "data", "driver_options")
 _LONGEST_VALUE: Final = 200
 
 
@@ -38,6 +40,9 @@ def field_changes(old: Message, new: Message) -> list[FieldChange]:
 
 
 def _shown(path: str, value: object) -> str:
+    if isinstance(value, Message):
+        value = copy.deepcopy(value)
+        hide_passwords(value)
     text = str(value).strip().replace("\n", " ")
     if text and path.startswith(_HIDDEN):
         return "(hidden)"

@@ -18,9 +18,10 @@ from orch_manager.control.policies import check_policies
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import situation_of
-from orch_manager.control.stacks.images import Pin
+from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.ports import check_ports
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
+from orch_manager.control.volume_options import inherit_drivers
 from orch_manager.labels import SUPERSEDED_LABEL
 from orch_manager.orchestrator import jobs
 from orch_manager.orchestrator.dependencies import begin_waiting, restarts_with
@@ -82,6 +83,7 @@ class Deployer:
         self._request = request
         self._spec = request.spec
         self._pins = pins
+        self._volume_names = {volume.annotations.name for volume in request.spec.volumes}
         self._ids = ids
         self._now_ms = now_ms
         self._what = f"cannot deploy stack {self._spec.name}"
@@ -350,7 +352,8 @@ class Deployer:
         spec = copy_spec(wanted)
         name = spec.annotations.name
         container = spec.task.container
-        self._pins.get(container.image, Pin("")).put_on(spec.task)
+        apply_pins(self._pins, spec.task)
+        inherit_drivers(self._reader, container, defined=self._volume_names)
         for attachment in spec.task.networks:
             attachment.target = self._id_of(self._networks, attachment.target, "network", name)
         for secret in container.secrets:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCalls
+from orch_proto.image_mounts import image_mounts
 from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
@@ -43,6 +44,20 @@ class Pin:
         spec.container.image_digest = self.digest
         if self.architecture or spec.placement.image_architecture:
             spec.placement.image_architecture = self.architecture
+
+
+def pins_of(spec: TaskSpec) -> dict[str, Pin]:
+    """Returns the pins of a task's own image and of the images that it mounts, by reference."""
+    pins = {mount.source: Pin(mount.image.digest) for mount in image_mounts(spec.container)}
+    pins[spec.container.image] = Pin.of(spec)
+    return {reference: pin for reference, pin in pins.items() if pin.digest}
+
+
+def apply_pins(pins: Mapping[str, Pin], spec: TaskSpec) -> None:
+    """Pins a task's own image and the images that it mounts."""
+    pins.get(spec.container.image, Pin("")).put_on(spec)
+    for mount in image_mounts(spec.container):
+        mount.image.digest = pins.get(mount.source, Pin("")).digest
 
 
 @dataclass(slots=True)

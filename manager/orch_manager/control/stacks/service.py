@@ -9,7 +9,7 @@ from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.stacks.deploy import Deployer, Deployment
 from orch_manager.control.stacks.dry_run import DryRun
-from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
+from orch_manager.control.stacks.images import ImageFacts, Pin, look_up, pins_of
 from orch_manager.control.stacks.ports import new_ports, refuse_taken
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
@@ -27,6 +27,7 @@ from orch_proto.control_pb2 import (
     RemoveStackRequest,
     RemoveStackResponse,
 )
+from orch_proto.image_mounts import all_images
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc import logs
@@ -152,7 +153,7 @@ class Stacks:
         kept = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **kept}
         # Refusals that need no image come before a node is asked.
         self._work_out(self._store, request, ImageFacts(pins=dict(kept)))
-        containers = [service.task.container for service in request.spec.services]
+        containers = [each for service in request.spec.services for each in all_images(service.task.container)]
         # Where services of one image differ, the one that asks for more counts.
         containers.sort(key=lambda one: (one.pull_policy == "always", one.pull_policy != "never"))
         images = {container.image: container.pull_policy for container in containers}
@@ -175,8 +176,10 @@ class Stacks:
         for spec in request.spec.services:
             container = spec.task.container
             service = present.get(spec.annotations.name)
-            if service is not None and service.spec.task.container.image == container.image:
-                running[container.image] = Pin.of(service.spec.task)
+            pins = pins_of(service.spec.task) if service is not None else {}
+            for each in all_images(container):
+                if each.image in pins and (each is container or each.image not in running):
+                    running[each.image] = pins[each.image]
         return running
 
     def _work_out(self, reader: Reader, request: ApplyStackRequest, facts: ImageFacts) -> Deployment:

@@ -1,0 +1,58 @@
+"""Driver options of volumes in the manager: inherited by external volumes, and shown without passwords."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, MutableMapping
+
+from google.protobuf.message import Message
+
+from orch_manager.store.tables import Reader
+from orch_proto.objects_pb2 import Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
+from orch_proto.volume_drivers import is_local_driver, redact
+
+
+def inherit_drivers(reader: Reader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
+    """Gives mounts that only name a volume the driver and options that the volume was created with.
+
+    Args:
+        reader: has the volumes.
+        container: edited in place.
+        defined: names of the volumes that the same request defines. Their mounts are complete.
+    """
+    for mount in container.mounts:
+        if mount.type != MOUNT_TYPE_VOLUME or mount.source in defined or mount.volume.HasField("driver"):
+            continue
+        for volume in reader.find(Volume, name=mount.source):
+            if volume.spec.driver_options or not is_local_driver(volume.spec.driver):
+                mount.volume.driver.name = volume.spec.driver
+                mount.volume.driver.options.update(volume.spec.driver_options)
+
+
+def hide_passwords(item: Message) -> None:
+    """Replaces the passwords in all driver options of an object, a specification or a mount, in place."""
+    for options in _driver_options(item):
+        redact(options)
+
+
+def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:
+    parts: list[Message] = []
+    match item:
+        case Mount():
+            yield item.volume.driver.options
+        case VolumeSpec():
+            yield item.driver_options
+        case Volume():
+            parts = [item.spec]
+        case Task():
+            parts = [*item.spec.container.mounts]
+        case ServiceSpec():
+            parts = [*item.task.container.mounts]
+        case Service():
+            parts = [item.spec, item.previous_spec]
+        case Stack():
+            for version in (item.current, *item.history):
+                parts += [*version.spec.services, *version.spec.volumes]
+    for part in parts:
+        yield from _driver_options(part)

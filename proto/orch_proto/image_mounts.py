@@ -1,0 +1,21 @@
+"""The images that a container needs: its own, and those that it mounts."""
+
+from __future__ import annotations
+
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE, Mount
+
+
+def image_mounts(container: ContainerSpec) -> list[Mount]:
+    """Returns the mounts of type image."""
+    return [mount for mount in container.mounts if mount.type == MOUNT_TYPE_IMAGE]
+
+
+def mounted_image(container: ContainerSpec, mount: Mount) -> ContainerSpec:
+    """Describes a mounted image in the fields of a container, so that it is resolved and pulled in the same way."""
+    return ContainerSpec(image=mount.source, image_digest=mount.image.digest, pull_policy=container.pull_policy)
+
+
+def all_images(container: ContainerSpec) -> list[ContainerSpec]:
+    """Returns the container itself, followed by `mounted_image` of each image mount."""
+    return [container, *(mounted_image(container, mount) for mount in image_mounts(container))]

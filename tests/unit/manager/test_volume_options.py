@@ -1,0 +1,72 @@
+"""Driver options of volumes: the policies that they need, and the passwords in them."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_manager.ca.scope import _powers
+from orch_manager.control import validation
+from orch_manager.control.queries import public
+from orch_manager.control.stacks.changes import field_changes
+from orch_manager.scheduler.nodes import NodeSet
+from orch_manager.scheduler.placing import place
+from orch_proto import privileges
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, NodeStatus, Service, Stack, StackVersion, Task, Volume
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+
+
+def mounting(driver: str = "local", **options: str) -> ServiceSpec:
+    spec = ServiceSpec()
+    mount = spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+    mount.volume.driver.name = driver
+    mount.volume.driver.options.update(options)
+    return spec
+
+
+@pytest.mark.parametrize(
+    ("kind", "device", "options", "needed"),
+    [
+        ("nfs", ":/export", "addr=files", ""),
+        ("tmpfs", "tmpfs", "size=1m", ""),
+        ("ext4", "/dev/vg/../sda1", "", "device:/dev/sda1"),
+        ("ext4", "/srv/link", "", "privileged"),
+        ("xfs", "/dev/sdb", "rw,,logdev=/dev/sda", "privileged"),
+        ("overlay", "overlay", "lowerdir=/etc:/root", "privileged"),
+        ("proc", "/dev/sdb", "", "privileged"),
+        ("{{.Service.Name}}", "x", "", "privileged"),
+    ],
+)
+def test_file_systems_need_policies(kind: str, device: str, options: str, needed: str) -> None:
+    """A volume gives no access that the node's policy, or a user's limit to some stacks, denies."""
+    container = mounting(type=kind, device=device, o=options).task.container
+    assert ",".join(privileges.wanted(container)) == needed
+    assert bool(list(_powers(container))) == (kind != "tmpfs")
+
+
+@pytest.mark.parametrize(("options", "said"), [("bind", "needs a bind mount"), ("pass=(hidden)", "the password")])
+def test_unusable_options_are_refused(options: str, said: str) -> None:
+    """An API client can neither disguise a bind mount nor write a redacted password back."""
+    assert said in str(list(validation.service(mounting(type="cifs", device="/etc", o=options))))
+
+
+@pytest.mark.parametrize("secret", ["password=s3cret", "pass=a,,s3cret", "user=me%s3cret", "x=1,,secret=s3cret"])
+def test_passwords_are_never_shown(secret: str) -> None:
+    """Objects and plans show the other options, and the stored object keeps its password."""
+    options = {"type": "cifs", "device": "//files/share", "o": f"{secret},vers=3"}
+    spec, volume = mounting(**options), VolumeSpec(driver_options=options)
+    version = StackVersion(spec=StackSpec(services=[spec], volumes=[volume]))
+    stack = Stack(current=version, history=[version])
+    for item in (Service(spec=spec, previous_spec=spec), Task(spec=spec.task), Volume(spec=volume), stack):
+        assert "s3cret" not in str(public(item))
+        assert "vers=3" in str(public(item))
+        assert "s3cret" in str(item)
+    assert "s3cret" not in str(field_changes(ServiceSpec(), spec) + field_changes(VolumeSpec(), volume))
+
+
+def test_a_task_waits_for_a_missing_plugin() -> None:
+    """It does not start with a local directory in place of the plugin's volume."""
+    nodes = NodeSet()
+    nodes.put_node(Node(id="n", status=NodeStatus(state=NODE_STATE_READY)))
+    (placement,) = place([Task(slot=1, spec=mounting("cloudplug").task)], nodes, 0).placements
+    assert placement.reason == "no suitable node (missing volume plugin cloudplug on 1 node)"
