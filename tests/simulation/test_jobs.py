@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from orch_cli.output.services import replicas_text
 from orch_manager import tasks as states
 from orch_manager.store.transaction import Transaction
+from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.generic_resources import parse_offers
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, NodeAvailability, ServiceSpec
@@ -205,3 +206,14 @@ async def test_generic_resources(cluster: JobCluster) -> None:
     assert any("insufficient gpu on 1 node" in task.status.message for task in cluster.store.all(Task))
     await cluster.end_programs()
     assert [list(task.assigned_resources) for task in cluster.running()] == [parse_offers(["gpu=a", "licence=2"])]
+
+
+@simulated
+async def test_plan(cluster: JobCluster) -> None:
+    """A plan places all tasks of a new run, including those that wait for earlier ones to complete."""
+    await cluster.deploy(job(1))
+    for gpus, expected in ((1, (1, 5, 0)), (3, (1, 0, 5))):
+        spec = job(5, max_concurrent=3)
+        spec.task.resources.reservations.generic.add(kind="gpu", discrete=gpus)
+        (plan,) = (await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=stack(spec)))).placements
+        assert (plan.stopped, plan.placed, plan.unplaced) == expected

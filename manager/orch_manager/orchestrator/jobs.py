@@ -51,15 +51,22 @@ def counted_nodes(situation: Situation) -> set[str]:
     return started.union(slots.nodes_for(situation.service, situation.nodes))
 
 
+def due_slots(situation: Situation, run: Mapping[Slot, JobSlot]) -> list[Slot]:
+    """Returns the slots that need a first or another attempt, in the order in which they start."""
+    service = situation.service
+    wanted: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
+    if is_global(service):
+        wanted = slots.nodes_for(service, situation.nodes)
+    return [slot for slot in wanted if slot not in run or run[slot].state is SlotState.RETRY]
+
+
 def decide(situation: Situation) -> Decisions:
     """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
     service, decisions = situation.service, Decisions()
     run = current_run(service, situation.tasks)
-    wanted: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
-    if is_global(service):
-        wanted = slots.nodes_for(service, situation.nodes)
+    total = service.spec.mode.replicated_job.total_completions
     for task in situation.tasks:
-        if task.slot > len(wanted) and task.desired_state < states.REMOVE:
+        if task.slot > total and task.desired_state < states.REMOVE:
             decisions.actions.append(SetDesired(task, states.REMOVE, "the job was scaled down"))
         elif states.is_wanted(task) and (reason := _stop_reason(task, run, situation, decisions)):
             decisions.actions.append(SetDesired(task, states.SHUTDOWN, reason))
@@ -67,7 +74,7 @@ def decide(situation: Situation) -> Decisions:
         return decisions
     by_slot = Slots(situation)
     slots.raise_ready(by_slot, decisions, set())
-    due = [slot for slot in wanted if slot not in run or run[slot].state is SlotState.RETRY]
+    due = due_slots(situation, run)
     if not is_global(service):
         due = due[: max(0, concurrent_tasks(service.spec) - len(by_slot.live))]
     decisions.actions += [_next_attempt(slot, run.get(slot), by_slot) for slot in due if slot not in by_slot.live]

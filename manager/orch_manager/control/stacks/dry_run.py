@@ -18,6 +18,7 @@ from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import Reader
 from orch_proto import network_needs
 from orch_proto.control_pb2 import PlacementPlan
+from orch_proto.job_runs import current_run
 from orch_proto.modes import Slot, is_job, slot_of
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 
@@ -123,6 +124,27 @@ class _Rollout:
         return False
 
 
+class _JobRollout(_Rollout):
+    """The remaining tasks of a job's run. Each batch completes, and frees its room, before the next one."""
+
+    def __init__(self, situation: Situation, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
+        super().__init__(situation, nodes, networks)
+        due = jobs.due_slots(situation, current_run(situation.service, situation.tasks))
+        self._queue = deque(slot for slot in due if slot not in self._pending)
+        self._batch = list(situation.tasks)
+
+    def start_batch(self) -> list[Task]:
+        """Completes the previous batch. Returns all tasks that need a node."""
+        for task in self._batch:
+            self._nodes.drop_task(task.id)
+        while self._queue and len(self._pending) < self._slots.wanted:
+            slot = self._queue.popleft()
+            self._pending[slot] = self._new_task(slot)
+        self._plan.explanation = ""
+        self._batch = list(self._pending.values())
+        return self._batch
+
+
 class DryRun:
     """One simulated deploy. Only the constructor reads the store.
 
@@ -150,7 +172,8 @@ class DryRun:
                 for task in situation.tasks:
                     nodes.drop_task(task.id)
             else:
-                self._rollouts[service.id] = _Rollout(situation, nodes, networks)
+                rollout = _JobRollout if is_job(service) else _Rollout
+                self._rollouts[service.id] = rollout(situation, nodes, networks)
 
     def steps(self) -> Iterator[None]:
         """Runs the simulation, and yields after each batch so that the caller can keep its event loop responsive."""
