@@ -51,7 +51,7 @@ class _Settings:
     """What the scanner of `json` asks of its decoder (json.decoder.JSONDecoder)."""
 
     strict = True
-    object_hook = object_pairs_hook = None
+    object_hook = object_pairs_hook = array_hook = None
     parse_float, parse_int, parse_constant = float, int, float
     memo: dict[str, str] = {}  # noqa: RUF012 -- the scanner's own
 
@@ -69,10 +69,10 @@ def read_json(text: str) -> Any:
     given = text.strip(_SPACE)
     try:
         found, end = _json.make_scanner(_Settings())(given, 0)  # type: ignore[arg-type]  # it reads these attributes only
-    except StopIteration:
+    except Exception:  # invalid JSON, or a newer Python whose private scanner has changed
         end = -1
     if end != len(given):
-        import json  # noqa: PLC0415 -- for its message only
+        import json  # noqa: PLC0415 -- slow to import
 
         return json.loads(text)
     return found
