@@ -43,7 +43,6 @@ fi
 eval "$host"
 
 say "Deploying a stack of three small web servers: orch deploy compose-examples/hello/stack.yml"
-compose-examples/hello/prepare.sh
 "$orch" deploy compose-examples/hello/stack.yml
 
 say "What runs: orch node ls, orch stack ps hello"

@@ -16,7 +16,7 @@ selection=(
   tests/unit/playground
   tests/unit/cli
   tests/runtime/test_oci_command.py
-  tests/cluster/test_stack.py::test_a_deployed_stack_answers_on_its_published_port
+  tests/cluster/test_hello.py
   tests/cluster/test_stack.py::test_a_killed_task_is_replaced_in_its_slot
 )
 

@@ -1,12 +1,16 @@
 # A web application and its Redis; entries outlive both, in a volume:
 #
-#   ./prepare.sh && orch deploy stack.yml, then open http://127.0.0.1:8000/
+#   orch deploy stack.yml, then open http://127.0.0.1:8000/
 name: guestbook
 
 services:
   web:
     image: guestbook-web:1
-    build: ./app
+    build:
+      context: .
+      target: web
+      additional_contexts:
+        host: /usr
     environment:
       REDIS_HOST: redis
     ports:
@@ -28,7 +32,11 @@ services:
 
   redis:
     image: guestbook-redis:1
-    build: ./redis
+    build:
+      context: .
+      target: redis
+      additional_contexts:
+        host: /usr
     volumes:
       - data:/data
     networks: [guestbook]

@@ -1,12 +1,15 @@
 # Three replicas of a small web server behind one published port:
 #
-#   ./prepare.sh && orch deploy stack.yml && curl http://127.0.0.1:8080/
+#   orch deploy stack.yml && curl http://127.0.0.1:8080/
 name: hello
 
 services:
   web:
     image: hello-web:1
-    build: .
+    build:
+      context: .
+      additional_contexts:
+        host: /usr  # for busybox (package busybox-static), so that no registry is needed
     ports:
       - "8080:8080"
     healthcheck:

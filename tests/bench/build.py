@@ -3,8 +3,8 @@
     python tests/bench/build.py [--rounds N] [--base ROOT_FILE_SYSTEM.tar]
 
 All are asked by their command lines, on a daemon that is up already, for folders with the same content; rounds take
-turns, so that what else the machine does meets all alike. With `--base`, the tar that
-`compose-examples/guestbook/prepare.sh --tar-only` makes, it is the guestbook's own Dockerfile; without it one of the
+turns, so that what else the machine does meets all alike. With `--base`, a tar of a Debian
+root file system (see docs/performance.md), it builds the guestbook application on that; without it one of the
 same form on busybox, with 2 MB of files. Nothing is fetched. Needs root, busybox-static and Debian's docker.io.
 """
 
@@ -28,6 +28,16 @@ from playground_setup import bench_playground, summary
 
 GUESTBOOK = Path(__file__).resolve().parents[2] / "compose-examples" / "guestbook" / "app"
 GUESTBOOK_BASE = "debian-base:12"
+GUESTBOOK_DOCKERFILE = f"""\
+FROM {GUESTBOOK_BASE}
+RUN useradd --system --no-create-home --shell /usr/sbin/nologin guestbook
+WORKDIR /app
+COPY guestbook.py .
+USER guestbook
+EXPOSE 8000
+ENV PYTHONUNBUFFERED=1
+CMD ["python3", "guestbook.py"]
+"""
 DOCKERFILE = """\
 FROM {base}
 RUN echo app:x:100:100::/app:/bin/sh >> /etc-passwd
@@ -88,6 +98,7 @@ def main() -> None:
                 peer.run("import", str(arguments.base), GUESTBOOK_BASE)
                 for context in (ours, theirs):
                     shutil.copytree(GUESTBOOK, context)
+                    (context / "Dockerfile").write_text(GUESTBOOK_DOCKERFILE)
             else:
                 make_context(ours, "test:1")
                 make_context(theirs, "bench:1")

@@ -2,39 +2,21 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
 import urllib.parse
 import urllib.request
 from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import ORCH, Playground, task_processes, wait_for
+from cluster.playground_driver import Playground, task_processes, wait_for
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "compose-examples" / "guestbook"
-#: Made by debootstrap in about a minute; kept outside the tree, so that a fresh clone need not make it again.
-CACHE = Path("/var/cache/orch-tests/guestbook-debian-base.tar")
 PORT = 8000
 
 
 @pytest.fixture
 def guestbook(clean: Playground) -> Playground:
-    """A playground on which the guestbook is deployed."""
-    root_file_system = EXAMPLE / "debian-base.rootfs.tar"
-    if not root_file_system.exists() and CACHE.exists():
-        shutil.copy(CACHE, root_file_system)
-    environment = {**os.environ, "ORCH": str(ORCH), "ORCH_HOST": f"unix://{clean.node.manager_socket}"}
-    result = subprocess.run(
-        [EXAMPLE / "prepare.sh"], env=environment, capture_output=True, text=True, timeout=500, check=False
-    )
-    assert result.returncode == 0, result.stdout[-2000:] + result.stderr[-2000:]
-    if not CACHE.exists():
-        CACHE.parent.mkdir(parents=True, exist_ok=True)
-        aside = CACHE.with_suffix(f".{os.getpid()}")
-        shutil.copy(root_file_system, aside)
-        aside.rename(CACHE)
+    """A playground on which the guestbook is deployed, with no preparation and no registry."""
     clean.orch("deploy", str(EXAMPLE / "stack.yml"), limit_s=150)
     return clean
 
@@ -59,7 +41,7 @@ def assert_shown(playground: Playground, *entries: str) -> None:
     wait_for(lambda: all(entry in playground.get(PORT) for entry in entries), f"{entries} on the page", 30)
 
 
-@pytest.mark.timeout(700)
+@pytest.mark.timeout(300)
 def test_entries_survive_scaling_kills_and_deploys(guestbook: Playground) -> None:
     """What was written through the page is there after a scale, a kill of Redis, and a second deploy."""
     sign(guestbook, "before the scale")

@@ -1,8 +1,6 @@
 import http.client
-import shutil
 import signal
 import socket
-import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +8,7 @@ from pathlib import Path
 import yaml
 
 from building import FolderBuilder
+from orch_agent.build.contexts import ContextFolder
 from orch_agent.images.snapshots import Snapshots
 from orch_agent.images.store import ImageStore
 from orch_runtime.client import RuntimeClient
@@ -42,15 +41,12 @@ def answered(port: int, path: str) -> str | None:
 def test_hello_is_built_serves_its_name_is_healthy_and_stops_when_told(
     tmp_path: Path, store: ImageStore, builder: FolderBuilder, runtime_socket: str
 ) -> None:
-    """The hello example runs from what its prepare.sh makes: page, health check as its user, a stop by SIGTERM."""
-    context = tmp_path / "hello"
-    shutil.copytree(HELLO, context)
-    subprocess.run([context / "prepare.sh"], check=True, capture_output=True)
-    image = builder.build_folder(context, tag="hello-web:1")
+    """The hello example works: page, health check as its user, a stop by SIGTERM."""
+    image = builder.build_folder(HELLO, tag="hello-web:1", named={"host": ContextFolder(Path("/usr"))})
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    serve = (context / "serve").read_text().replace("8080", str(port))  # the port is the host's own in this test
+    serve = (HELLO / "serve").read_text().replace("8080", str(port))  # the port is the host's own in this test
     assert image.config.user == "65534:65534"
     config = default_config(
         args=["/bin/sh", "-c", serve], env=image.config.env, hostname="hello-task", host_network=True
@@ -62,7 +58,7 @@ def test_hello_is_built_serves_its_name_is_healthy_and_stops_when_told(
         client.run(plan)
         try:
             poll(lambda: answered(port, "/") == "Hello from hello-task\n", "the page")
-            stack = yaml.safe_load((context / "stack.yml").read_text())
+            stack = yaml.safe_load((HELLO / "stack.yml").read_text())
             kind, *command = stack["services"]["web"]["healthcheck"]["test"]
             assert kind == "CMD"
             healthy = client.exec("hello", [word.replace("8080", str(port)) for word in command])

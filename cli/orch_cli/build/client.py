@@ -50,7 +50,7 @@ def build(session: Session, wished: Build, progress: Progress | None) -> str:
 def _build(session: Session, wished: Build, progress: Progress | None) -> str:
     wish = {"version": protocol.VERSION, **wished.wish(progress=progress is not None)}
     folders = {"": wished.context, **wished.folders}
-    listings = _list_folders(folders, wished.dockerfile_path)
+    listings = _list_folders(folders, wished.dockerfile_path, str(wish["dockerfile"]))
     wish["context"] = listings[""]
     if wished.folders:
         wish["folders"] = {name: listings[name] for name in wished.folders}
@@ -83,7 +83,7 @@ def _build(session: Session, wished: Build, progress: Progress | None) -> str:
             progress.close()
 
 
-def _list_folders(folders: Mapping[str, str], dockerfile: str) -> dict[str, dict[str, Any]]:
+def _list_folders(folders: Mapping[str, str], dockerfile: str, dockerfile_text: str) -> dict[str, dict[str, Any]]:
     """What the node is told of each folder."""
     owner = _owner()
     listings: dict[str, dict[str, Any]] = {}
@@ -94,7 +94,13 @@ def _list_folders(folders: Mapping[str, str], dockerfile: str) -> dict[str, dict
         if not os.path.isdir(folder):
             raise CliError(f"cannot build from {folder}", "there is no such folder", "correct the path")
         rules = read_ignore_rules(folder, os.path.join(folder, "Dockerfile") if name else dockerfile)
-        listings[name] = {"folder": folder, "owner": owner, "entries": list_folder(folder, rules)}
+        used = None
+        if name:
+            from orch_cli.build.used_paths import UsedPaths, copied_patterns
+
+            if patterns := copied_patterns(dockerfile_text, name):
+                used = UsedPaths(folder, patterns)
+        listings[name] = {"folder": folder, "owner": owner, "entries": list_folder(folder, rules, used)}
     return listings
 
 

@@ -16,7 +16,7 @@ from orch_proto.build_session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
     from orch_proto.file_patterns import IgnoreRules
 
@@ -47,8 +47,10 @@ def read_ignore_rules(folder: str, dockerfile: str) -> IgnoreRules | None:
     return None
 
 
-def list_folder(folder: str, rules: IgnoreRules | None) -> list[Entry]:
+def list_folder(folder: str, rules: IgnoreRules | None, used: Container[str] | None = None) -> list[Entry]:
     """The entries below a folder, each folder before its content, in the same order whatever the disk's.
+
+    With `used`, only those paths are listed.
 
     Raises:
         CliError: it cannot be read, or is larger than a build's folder may be.
@@ -57,7 +59,7 @@ def list_folder(folder: str, rules: IgnoreRules | None) -> list[Entry]:
     size = 0
     newest_ns = time.time_ns() - _TOO_NEW_NS
     try:
-        for path, status, target in _walk(folder, rules):
+        for path, status, target in _walk(folder, rules, used):
             mode = status.st_mode
             entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
             if stat.S_ISREG(mode):
@@ -77,7 +79,9 @@ def list_folder(folder: str, rules: IgnoreRules | None) -> list[Entry]:
     return entries
 
 
-def _walk(folder: str, rules: IgnoreRules | None) -> Iterator[tuple[str, os.stat_result, str]]:
+def _walk(
+    folder: str, rules: IgnoreRules | None, used: Container[str] | None
+) -> Iterator[tuple[str, os.stat_result, str]]:
     """Path, status and link's target of what is sent. Sockets, pipes and devices are no part of a build's folder."""
     #: Folders to look into, last one first, with those above them that were left out and may yet be needed.
     pending: list[tuple[str, tuple[tuple[str, os.stat_result], ...]]] = [("", ())]
@@ -89,6 +93,8 @@ def _walk(folder: str, rules: IgnoreRules | None) -> Iterator[tuple[str, os.stat
         below = []
         for entry in found:
             path = f"{current}/{entry.name}" if current else entry.name
+            if used is not None and path not in used:
+                continue
             status = entry.stat(follow_symlinks=False)
             kind = stat.S_IFMT(status.st_mode)
             is_kept = rules is None or not rules.ignores(path)
