@@ -6,7 +6,6 @@ still empty (docker's rule; `nocopy` switches it off). On disk: `NAME/_data` bes
 
 import json
 import os
-import re
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,8 +14,8 @@ from pathlib import Path
 from orch_agent.images import files
 from orch_agent.images.clock import timestamp
 from orch_agent.images.merged import Attributes, LayerWriter, MergedTree, PathProblem
+from orch_proto.volume_drivers import VOLUME_NAME
 
-VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 _DATA = "_data"
 _DESCRIPTION = "volume.json"
 _POPULATING = "populating"

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_proto import objects_pb2 as objects
+from orch_proto.go_template import Lookup, TemplateError, Templates
 from orch_proto.modes import slot_of
 
 FACTS: Final = frozenset(
@@ -56,7 +57,23 @@ def has_placeholder(text: str) -> bool:
 
 def fill_in(text: str, value: str) -> str:
     """The text with the same value for every placeholder."""
-    return _LABEL.sub(value, _PLACEHOLDER.sub(lambda match: value if match[1] in FACTS else match[0], text))
+    return _fill(text, lambda _kind, _name: value)
+
+
+def _render(text: str, lookup: Lookup) -> str | None:
+    """Renders text that uses our facts and is a valid template as a whole. Returns None for any other text."""
+    try:
+        return Templates(FACTS).render(text, lookup) if _OURS.search(text) else None
+    except TemplateError:
+        return None
+
+
+def _fill(text: str, lookup: Lookup) -> str:
+    """Renders a template, or replaces only the simple placeholders if other braces are the program's own."""
+    if (rendered := _render(text, lookup)) is not None:
+        return rendered
+    text = _LABEL.sub(lambda match: lookup("label", match[1]), text)
+    return _PLACEHOLDER.sub(lambda match: lookup("fact", match[1]) if match[1] in FACTS else match[0], text)
 
 
 def unknown_in(text: str) -> str:
@@ -64,6 +81,8 @@ def unknown_in(text: str) -> str:
 
     Other words in double braces are the program's own.
     """
+    if _render(text, lambda _kind, _name: "") is not None:
+        return ""
     for match in _ANY.finditer(text):
         known = _PLACEHOLDER.fullmatch(match[0])
         if _OURS.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
@@ -101,5 +120,4 @@ def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
     if "{{" not in text:
         return text
     facts = facts_of(task, node)
-    text = _LABEL.sub(lambda match: task.service_labels.get(match[1], ""), text)
-    return _PLACEHOLDER.sub(lambda match: facts.get(match[1], match[0]), text)
+    return _fill(text, lambda kind, name: facts[name] if kind == "fact" else task.service_labels.get(name, ""))

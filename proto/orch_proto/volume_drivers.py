@@ -25,6 +25,8 @@ REDACTED: Final = "(hidden)"
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)
 #: One mount option. CIFS writes a comma inside a password as two commas.
 _OPTION: Final = re.compile(r"[^,](?:,,|[^,])*")
+#: As in Docker, the name of a volume may end with punctuation.
+VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 
 
 @dataclass(frozen=True, slots=True)

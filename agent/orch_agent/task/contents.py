@@ -9,6 +9,7 @@ from orch_agent.errors import TaskFailure
 from orch_proto import file_templates
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.go_template import TemplateError
 from orch_proto.placeholders import NodeFacts, expand, facts_of
 
 
@@ -66,7 +67,7 @@ class Contents:
 
         try:
             return file_templates.fill(_text(stored.spec.data), value_of).encode(errors="surrogateescape")
-        except file_templates.UnknownPlaceholderError as error:
+        except TemplateError as error:
             raise TaskFailure(
                 f"{name}: this node knows no placeholder {error}; is it of an older version?",
                 types.FAILURE_REASON_DEPENDENCY,

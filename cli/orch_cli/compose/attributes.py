@@ -497,7 +497,7 @@ _STORED: Final[Table] = {
     "external": yes(SCALAR | Shape.TABLE, "must exist already", {"name": yes(note="an old form of `name`")}),
     "labels": yes(LABELS),
     "template_driver": yes(
-        note='golang, without if, range and the like: {{.Service.Name}}, {{env "NAME"}}, {{secret "file"}} …'
+        note='golang, with if but without range: {{.Service.Name}}, {{env "NAME"}}, {{secret "file"}} …'
     ),
     "x-": accept("extensions are kept out of the way"),
 }

@@ -373,7 +373,8 @@ def _seccomp_profile(service: View, name: str, project: Project) -> str:
     try:
         data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""
     except OSError as error:
-        service.error("security_opt", f"cannot read the seccomp profile {full}", error.strerror or str(error))
+        unavailable = service.warn if project.check_only else service.error
+        unavailable("security_opt", f"cannot read the seccomp profile {full}", error.strerror or str(error))
         return ""
     hint = "name a file in Docker's format, or unconfined"
     if len(data) > MAX_PROFILE_BYTES:

@@ -222,6 +222,9 @@ def _long_bind(view: View, source: str, target: str, project: Project, *, read_o
 def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
     """``/path[:options]`` of the ``tmpfs`` attribute."""
     target, _, words = node.text.partition(":")
+    if not target.startswith("/"):
+        project.report.warn(node.mark, path, f"{node.text!r} is ignored, as in Swarm", "it is not an absolute path")
+        return None
     options = TmpfsOptions()
     read_only = False
     for word in filter(None, words.split(",")):

@@ -9,7 +9,7 @@ from orch_cli.compose.block_io import read_block_io
 from orch_cli.compose.generic_resources import read_generic_resources
 from orch_cli.compose.nodes import ScalarNode
 from orch_cli.compose.report import nearest
-from orch_cli.compose.view import View
+from orch_cli.compose.view import View, variable_hint
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ReplicatedJobMode, ReplicatedMode, ServiceMode
 from orch_proto.types_pb2 import (
@@ -70,7 +70,7 @@ def read_mode(service: View, deploy: View) -> ServiceMode:
         return ServiceMode(replicated_job=job)
     if mode == "replicated":
         return ServiceMode(replicated=ReplicatedMode(replicas=_replicas(service, deploy)))
-    for view, key in ((deploy, "replicas"), (service, "scale"), (deploy.view("placement"), "max_replicas_per_node")):
+    for view, key in ((deploy, "replicas"), (service, "scale")):
         if view.has(key):
             view.error(key, f"{key} is for replicated services", "a global one has one task on every node", "remove it")
     result = ServiceMode()
@@ -272,11 +272,16 @@ def read_placement(service: View, deploy: View) -> Placement | None:
     view = deploy.view("placement")
     result = Placement(max_replicas_per_node=view.integer("max_replicas_per_node") or 0)
     result.ignore_volume_location = service.view("x-orch").choice("volume", ("pinned", "any")) == "any"
+    if result.max_replicas_per_node and deploy.text("mode") in ("global", "global-job"):
+        view.warn("max_replicas_per_node", "has no effect", "a global service has one task on every node")
+        result.max_replicas_per_node = 0
     for node, path in view.items("constraints"):
         if isinstance(node, ScalarNode):
             problem, constraint = check_constraint(node.text)
             if problem:
-                view.report.error(node.mark, path, f"{node.text!r} is no constraint", *problem)
+                view.report.error(
+                    node.mark, path, f"{node.text!r} is no constraint", problem[0], variable_hint(node) or problem[1]
+                )
             result.constraints.append(constraint)
     for node, path in view.items("preferences"):
         spread = View(node, path, view.report).text("spread") or ""

@@ -19,6 +19,7 @@ from orch_proto.network_needs import DIRECT_DRIVERS, HOST, NONE
 from orch_proto.placeholders import fill_in
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
+from orch_proto.volume_drivers import VOLUME_NAME
 
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 IMAGE_LABEL: Final = "com.docker.stack.image"
@@ -90,7 +91,7 @@ def _item(view: View, key: str, stack: str, *, placeholders: bool = False) -> It
         is_external = view.boolean("external") or False
     full = name or (key if is_external else f"{stack}_{key}")
     mark_key = "name" if name else ""
-    if not _OBJECT_NAME.fullmatch(fill_in(full, "x") if placeholders else full):
+    if not (VOLUME_NAME.match(fill_in(full, "x")) if placeholders else _OBJECT_NAME.fullmatch(full)):
         view.error(
             mark_key,
             f"{full!r} cannot be a name",
@@ -125,13 +126,21 @@ def read_networks(root: View, project: Project) -> dict[str, NetworkSpec]:
     tables = dict(root.named("networks"))
     if DEFAULT_NETWORK not in tables:
         tables[DEFAULT_NETWORK] = View(None, f"networks.{DEFAULT_NETWORK}", project.report)
-    for key, view in tables.items():
+    used = {DEFAULT_NETWORK}
+    for _, service in root.named("services"):
+        used.update([*dict(service.named("networks")), *service.words("network_mode")])
+    for key, table in tables.items():
+        # Swarm never creates an unused network, so mistakes in one are only warnings.
+        is_used = key in used or table.text("name") in used or f"{project.stack}_{key}" in used
+        view = table if is_used else View(table.node, table.path, Report())
         item = _item(view, key, project.stack)
         spec = _network_spec(view, item, project)
         subnets = frozenset(6 if ":" in pool.subnet else 4 for pool in spec.ipam.pools if pool.subnet)
         item = Item(item.name, item.external, item.labels, subnets)
         project.networks[key] = item
         specs[key] = spec
+        for problem in () if is_used else (*view.report.problems, *view.report.warnings):
+            project.report.warn(problem.mark, problem.path, problem.what, "no service uses this network", problem.hint)
     return specs
 
 

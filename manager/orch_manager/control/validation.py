@@ -51,7 +51,7 @@ from orch_proto.types_pb2 import (
     UpdateConfig,
     UpdateOrder,
 )
-from orch_proto.volume_drivers import file_system_of, options_problem
+from orch_proto.volume_drivers import VOLUME_NAME, file_system_of, options_problem
 
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.
@@ -348,7 +348,8 @@ def config(spec: ConfigSpec) -> Problems:
 
 def volume(spec: VolumeSpec) -> Problems:
     """Problems of a volume."""
-    yield from _object_name(spec.annotations.name, "volume", 255)
+    if not VOLUME_NAME.match(name := spec.annotations.name):
+        yield f"'{name}' is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
 
 
 def cluster(spec: ClusterSpec) -> Problems:

@@ -56,6 +56,6 @@ def test_managers_know_what_nodes_know() -> None:
     """What a manager lets through a node can fill in; the rest of Go's language is refused with its place."""
     assert set(facts_of(objects.Task(), NODE)) == file_templates.FACTS
     assert file_templates.problem_of(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
-    for text in (b"{{if .Task.Slot}}x{{end}}", b"{{.Task.Nothing}}", b'{{secret "a" | upper}}'):
+    for text in (b"{{range .Service.Labels}}x{{end}}", b"{{.Task.Nothing}}", b'{{secret "a" | upper}}'):
         assert "no placeholder" in file_templates.problem_of(text)
     assert "UTF-8" in file_templates.problem_of(b"\xff")

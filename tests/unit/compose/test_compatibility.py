@@ -46,6 +46,8 @@ WEB = "services:\n  web:\n    image: web\n"
         "build: {tags: ['a:']}",
         "build: {platforms: [linux/amd64, linux/arm64]}",
         "depends_on: [web]",
+        "tmpfs: run",
+        "deploy: {mode: global, placement: {max_replicas_per_node: 1}}",
         "user: !python/object:os.system x",
     ],
 )
@@ -154,3 +156,12 @@ def test_env_files_of_both_dialects() -> None:
     assert container("env_file: e", files={"e": "2FA='on'\na[0]=b"}).env == ["2FA=on", "a[0]=b"]
     assert container("env_file: e", files={"e": 'A="x\nB=${'}).env == ['A="x', "B=${"]
     assert problems(WEB + "    env_file: e", files={"e": "A=${B:?}"})
+
+
+def test_top_level_definitions_that_swarm_accepts() -> None:
+    """An unused network may be invalid, two keys may name one volume, and its name may end with punctuation."""
+    volumes = "    volumes: ['a:/a', 'b:/b']\nvolumes: {a: {name: data_}, b: {name: data_}}\n"
+    loaded = load(WEB + volumes + "networks: {n: {driver: weave}}")
+    assert [warning.path for warning in loaded.warnings] == ["networks.n.driver"]
+    assert [volume.annotations.name for volume in loaded.spec.volumes] == ["data_"]
+    assert list(validation.stack(loaded.spec)) == []

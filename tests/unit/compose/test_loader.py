@@ -100,7 +100,7 @@ def test_a_global_service_has_no_number_of_tasks() -> None:
     """``mode: global`` is one task on every node; what counts replicas contradicts it."""
     assert service("deploy: {mode: global}").mode.WhichOneof("mode") == "global"
     assert service("deploy: {mode: replicated, replicas: 3}").mode.replicated.replicas == 3
-    for text in ("{mode: global, replicas: 2}", "{mode: global, placement: {max_replicas_per_node: 1}}"):
+    for text in ("{mode: global, replicas: 2}", "{mode: global-job, replicas: 2}"):
         (found,) = service_problems(f"deploy: {text}")
         assert "is for replicated services; a global one has one task on every node" in found
 
