@@ -42,6 +42,7 @@ from orch_agent.rootless.ports import PortForwarder
 from orch_agent.runtime import Runtime
 from orch_agent.session import Session
 from orch_agent.stats import StatsReader
+from orch_agent.task.completions import Completions
 from orch_agent.task.controller import Surroundings
 from orch_agent.task.mounts import mounts_volume
 from orch_agent.task.preparation import Preparation
@@ -258,6 +259,7 @@ class Agent:
                         runtime=self._runtime,
                         preparation=self._preparation,
                         records=self._records,
+                        completions=Completions(self._places.state_dir / "completions"),
                         report=self._reporter.report,
                     ),
                     preparation=self._preparation,

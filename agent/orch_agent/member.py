@@ -201,7 +201,7 @@ class Member:
         await self.agent.say_farewell()
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
-        for folder in ("manager", "logs", "snapshots", "uploads"):
+        for folder in ("manager", "logs", "snapshots", "uploads", "completions"):
             await asyncio.to_thread(shutil.rmtree, self._places.state_dir / folder, ignore_errors=True)
         for folder in ("tasks", "runtime", "network"):
             await asyncio.to_thread(shutil.rmtree, self._places.run_dir / folder, ignore_errors=True)

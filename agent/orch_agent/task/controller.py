@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.host_ports import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
+from orch_agent.task.completions import Completions
 from orch_agent.task.ending import run_last_commands, send_signal, thaw
 from orch_agent.task.health import HealthView
 from orch_agent.task.hooks import run_hooks
@@ -53,6 +54,7 @@ class Surroundings:
     runtime: Runtime
     preparation: Preparation
     records: Records
+    completions: Completions
     report: Callable[[str, types.TaskStatus], None]
 
 
@@ -201,6 +203,9 @@ class TaskController:
         await self._clean_up()
 
     async def _live(self) -> None:
+        if self.task.HasField("job_iteration") and self.task.id in self._around.completions:
+            self._end(types.TASK_STATE_COMPLETE, "finished before the node restarted")
+            return
         if self._found is None:
             if self._was_about_to_start():
                 if self._unwanted():
@@ -497,6 +502,8 @@ class TaskController:
 
     async def _clean_up(self) -> None:
         """Removes container and root file system; log and record stay until the leader forgets the task."""
+        if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
+            await asyncio.to_thread(self._around.completions.add, self.task.id)
         while not self._is_written:
             # Until then the runtime alone would tell the next agent how it ended.
             await asyncio.sleep(RECORD_RETRY_S)

@@ -138,6 +138,7 @@ class Worker:
                 self._reporter.report(task_id, controller.status)
         known = {*self.held.tasks, *self.controllers}
         self._group.create_task(asyncio.to_thread(self._preparation.sweep_logs, known))
+        self._group.create_task(asyncio.to_thread(self._around.completions.retain, known))
 
     def _begin(self, controller: TaskController) -> None:
         task_id = controller.task.id
@@ -174,6 +175,7 @@ class Worker:
 
     def _remove_traces(self, task_id: str) -> None:
         self._records.forget(task_id)
+        self._around.completions.discard(task_id)
         self._preparation.forget(task_id)
 
     # ---- without a leader --------------------------------------------------------------------------

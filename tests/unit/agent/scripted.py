@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
+from orch_agent.task.completions import Completions
 from orch_agent.task.controller import Surroundings, TaskController, now_ms
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.needs import Needs
@@ -155,6 +156,7 @@ def make_life(
         runtime=cast("Runtime", runtime),
         preparation=cast("Preparation", preparation),
         records=records,
+        completions=Completions(folder.parent / "completions"),
         report=lambda _task_id, status: reported.append(status),
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))

@@ -11,6 +11,7 @@ from typing import Any, cast
 from orch_agent.errors import LinkLost
 from orch_agent.network_sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
+from orch_agent.task.completions import Completions
 from orch_agent.task.controller import Surroundings, now_ms
 from orch_agent.task.needs import Needs, from_bytes, to_bytes
 from orch_agent.task.preparation import Preparation
@@ -112,6 +113,7 @@ def make_node(folder: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) -> 
         runtime=cast("Runtime", runtime),
         preparation=cast("Preparation", preparation),
         records=records,
+        completions=Completions(folder.parent / "completions"),
         report=reporter.report,
     )
     worker = Worker(

@@ -1,0 +1,52 @@
+"""Keeps the completions of job tasks on disk.
+
+Task records do not survive a reboot. Without this, a job that completes while no manager is reachable would be
+reported as lost after a reboot, and run again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Container
+from pathlib import Path
+
+from orch_rpc import logs
+
+log = logs.get("task")
+
+
+class Completions:
+    """One empty file per completed task, so that a power loss cannot leave a partial entry."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    def __contains__(self, task_id: str) -> bool:
+        """Returns whether the task is known to have completed."""
+        return os.access(self._root / task_id, os.F_OK)
+
+    def add(self, task_id: str) -> None:
+        """Records a completion and blocks until it is on disk. A failure is only logged."""
+        try:
+            self._root.mkdir(mode=0o700, exist_ok=True)
+            (self._root / task_id).touch()
+            for path in (self._root / task_id, self._root, self._root.parent):
+                descriptor = os.open(path, os.O_RDONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+        except OSError as error:
+            log.warning("task.completion_not_saved", task=task_id, why=str(error))
+
+    def discard(self, task_id: str) -> None:
+        """Forgets a task; an entry that cannot be removed is left to `retain`."""
+        with contextlib.suppress(OSError):
+            (self._root / task_id).unlink()
+
+    def retain(self, task_ids: Container[str]) -> None:
+        """Forgets all other tasks, such as those that were removed while the node was down."""
+        for path in list(self._root.glob("*")):
+            if path.name not in task_ids:
+                self.discard(path.name)
