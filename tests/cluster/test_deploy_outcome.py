@@ -23,3 +23,21 @@ def test_late_crashes_fail_the_deploy(clean: Playground) -> None:
     assert result.status == 1
     for words in ("times in a row", "no database", "migrate.1 failed", "bad schema"):
         assert words in result.stderr
+
+
+def test_pruned_objects_are_gone_when_the_deploy_returns(clean: Playground) -> None:
+    """A script can list configs and networks right after `--prune`."""
+    web = "services:\n  web: {image: test:1, stop_signal: KILL%s}\n"
+    declared = "configs: {old: {content: text}}\nnetworks: {old: {}}\n"
+    clean.deploy("lean", web % ", configs: [old], networks: [old]" + declared)
+    result = clean.deploy("lean", web % "", "--prune")
+    for kind in ("config", "network"):
+        assert f"Removing {kind} lean_old" in result.stdout
+        assert "lean_old" not in clean.orch(kind, "ls").stdout
+
+
+def test_a_plan_accepts_an_image_that_the_deploy_would_build(clean: Playground) -> None:
+    """The image is not looked up, since it does not exist yet."""
+    text = "services:\n  web: {image: 127.0.0.1:1/unbuilt:1, build: {dockerfile_inline: FROM test:1}}\n"
+    result = clean.orch("plan", "--name", "unbuilt", clean.file(text), ok=False)
+    assert (result.status, "unbuilt_web: 1 placed" in result.stdout) == (1, True), result

@@ -29,6 +29,7 @@ ROLL_BACK = "update {failure_action: FAILURE_ACTION_ROLLBACK progress_deadline_m
 LARGE = f"task {{resources {{reservations {{memory_bytes: {600 * MIB}}}}}}}"
 LABEL = 'annotations {labels {key: "a" value: "b"}}'
 GLOBAL = "mode {global {}}"
+JOB = "mode {global_job {}}"
 TWO = "mode {replicated {replicas: 2}}"
 GRACE = "task {disconnect_grace_ms: 9000}"
 
@@ -37,6 +38,9 @@ def shop(fields: str = "") -> StackSpec:
     """A stack with three replicas of one service, changed by ``fields`` in protobuf's text format."""
     web = service("web", 3)
     web.update.parallelism, web.update.max_failure_ratio, web.rollback.monitor_ms = 1, 0, 100
+    if JOB in fields:
+        web.ClearField("update")
+        web.ClearField("rollback")
     return stack(text_format.Merge(fields, web))
 
 
@@ -96,6 +100,7 @@ async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
         ("", GRACE, ""),
         ("", f"task {{resources {{limits {{memory_bytes: {64 * MIB}}}}}}}", ""),
         (GLOBAL + FIRST, GLOBAL + SECOND, "stopped: 1 placed: 1"),
+        (JOB, JOB + SECOND, "stopped: 2 placed: 1"),
         (GLOBAL, GLOBAL + NOWHERE, "stopped: 3"),
     ],
 )
