@@ -102,10 +102,18 @@ def _populate(point: str, layers: Sequence[str], path: str) -> None:
         raise OSError(f"copying {path} from the image failed ({error}); set volume.nocopy to skip it") from error
 
 
+def _check_subpath(point: str, subpath: str) -> None:
+    try:
+        mounts.open_in_root(os.open(point, os.O_PATH | os.O_DIRECTORY), subpath, os.O_PATH)
+    except KernelError as error:
+        raise OSError(f"subpath {subpath}: {os.strerror(error.number)}; name a path that exists in it") from error
+
+
 _OPERATIONS: Final[dict[str, Callable[..., None]]] = {
     "mount": _mount,
     "mount_image": _mount_image,
     "populate": _populate,
+    "check_subpath": _check_subpath,
     "unmount": mounts.unmount,
 }
 

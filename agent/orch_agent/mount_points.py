@@ -66,6 +66,14 @@ class MountPoints:
         async with self._locks[point.parent.name]:
             await _run_helper("populate", (str(point), layers, path), defaults.VOLUME_COPY_TIMEOUT_MS / 1000)
 
+    async def check_subpath(self, point: Path, subpath: str) -> None:
+        """Checks that a path exists in a mounted file system.
+
+        Raises:
+            VolumeError: it does not, or the check timed out.
+        """
+        await _run_helper("check_subpath", (str(point), subpath), self._timeout_s)
+
     def image_ids(self) -> set[str]:
         """Returns the ids of the mounted images."""
         return {folder.name.removeprefix(_IMAGE_PREFIX) for folder in self._root.glob(f"{_IMAGE_PREFIX}*")}

@@ -63,6 +63,8 @@ def test_an_image_with_many_layers_is_mounted(points: MountPoints, tmp_path: Pat
     point = asyncio.run(points.mount_image("a", "sha256:1", [str(layer) for layer in layers]))
     assert (point / "file").read_text() == layers[0].name
     assert points.image_ids() == {"sha256:1"}
+    with pytest.raises(VolumeError, match="subpath missing: No such file"):
+        asyncio.run(points.check_subpath(point, "missing"))
 
 
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="needs FUSE")

@@ -86,7 +86,9 @@ async def mount_volumes(
         name = expand(mount.source, task, node) or anonymous_name(task.id, target)
         try:
             mounted[mount.target] = point = await points.mount_volume(task.id, name, file_system)
-            if not mount.volume.no_copy and not mount.volume.subpath:
+            if mount.volume.subpath:
+                await points.check_subpath(point, mount.volume.subpath)
+            elif not mount.volume.no_copy:
                 await points.populate(point, lower_dirs, target)
         except (VolumeError, OSError) as error:
             what = f"cannot mount volume {name} ({file_system.type} {file_system.device})"

@@ -277,6 +277,8 @@ class Preparation:
             image, layers = await asyncio.to_thread(self._use_image, holder)
             try:
                 mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
+                if mount.image.subpath:
+                    await self._mount_points.check_subpath(mounted[mount.target], mount.image.subpath)
             except (VolumeError, OSError) as error:
                 raise TaskFailure(f"cannot mount image {mount.source}: {error}", types.FAILURE_REASON_MOUNT) from error
         return mounted

@@ -6,6 +6,7 @@ from orch_manager.store.tables import Reader
 from orch_proto import privileges
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.volume_drivers import file_system_of
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -26,9 +27,14 @@ def check_policies(reader: Reader, spec: ServiceSpec, what: str) -> None:
     if asked and refused and all(refused):
         nowhere = [word for word in asked if all(privileges.first_refused([word], policy) for policy in policies)]
         words = nowhere or [refused[0]]
+        causes = "".join(
+            f" (to mount volume {mount.source} of type {file_system.type})"
+            for mount in spec.task.container.mounts
+            if (file_system := file_system_of(mount)) and set(privileges.needed_to_mount(file_system)) & set(words)
+        )
         raise FailedPrecondition(
             what,
-            f"service {spec.annotations.name} asks for {', '.join(words)}, which the policy of no node allows",
+            f"service {spec.annotations.name} asks for {', '.join(words)}{causes}, which the policy of no node allows",
             f"start orchd with {' '.join(f'--allow {word}' for word in words)} on nodes that shall run it, "
             "or do without",
         )
