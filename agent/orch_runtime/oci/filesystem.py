@@ -351,11 +351,14 @@ def change_root(spec: ContainerSpec, root_fd: int, *, pivot: bool) -> None:
     os.close(own)
 
 
-def return_to_mounts(namespace_fd: int) -> None:
+def return_to_mounts(namespace_fd: int) -> int:
     """Go back to a mount namespace that is not the container's own, with the root that was put together here.
 
     For containers without a mount namespace of their own: nothing of theirs is mounted where others see it, and it all
-    goes with their last process.
+    goes with their first process.
+
+    Returns:
+        The descriptor of the mount tree, which must stay open while the container runs: see `mount_holder`.
     """
     tree = mounts.open_tree(mounts.AT_FDCWD, "/", mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
     process.setns(namespace_fd, process.CLONE_NEWNS, "the mount namespace, in which this container is to run")
@@ -363,7 +366,7 @@ def return_to_mounts(namespace_fd: int) -> None:
     os.chroot(".")
     os.chdir("/")
     os.close(namespace_fd)
-    os.close(tree)
+    return tree
 
 
 def make_folder(root_fd: int, path: str) -> None:

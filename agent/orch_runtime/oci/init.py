@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _socket  # the C module: see child.steps
 import os
+import sys
 
 from orch_runtime.child import execute, identity
 from orch_runtime.child.failure import SetupFailed
@@ -24,7 +25,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-HOOKS, READY, FAILED, MAPPED, GO = b"H", b"R", b"E", b"M", b"G"
+HOOKS, READY, FAILED, MAPPED, GO, TREE = b"H", b"R", b"E", b"M", b"G", b"T"
 
 
 @value
@@ -240,7 +241,9 @@ def _prepare_files(setup: Setup, state: bytes) -> None:
     filesystem.change_root(spec, root_fd, pivot=setup.pivot)
     os.close(root_fd)
     if setup.shared_mounts >= 0:
-        filesystem.return_to_mounts(setup.shared_mounts)
+        tree = filesystem.return_to_mounts(setup.shared_mounts)
+        setup.channel.sendmsg([TREE], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, tree.to_bytes(4, sys.byteorder))])
+        os.close(tree)
 
 
 def _become_program(setup: Setup, state: bytes, attributes_fd: int) -> None:

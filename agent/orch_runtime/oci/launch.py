@@ -340,6 +340,11 @@ class Launcher:
 
                 run_hooks(self.spec.hooks[stage], state, stage)
         ours.send(init.GO + state)
+        if setup.shared_mounts >= 0:
+            from orch_runtime.oci.mount_holder import hold_mounts  # noqa: PLC0415 -- hardly any container shares them
+
+            hold_mounts(ours, self.pid)
+            receive(ours)
         receive(ours)
         ours.close()
         return record

@@ -1,0 +1,59 @@
+"""Keeps the mounts of a container that has no mount namespace of its own.
+
+Such a container's root is a detached mount tree. Recent kernels (seen on 7.3) disconnect the mounts of that tree when
+the descriptor from open_tree(2) is closed, so the container would lose /proc, /dev and its volumes. The container's
+program must not inherit the descriptor, so a process outside holds it until the container's first process exits.
+"""
+
+from __future__ import annotations
+
+import _socket  # the C module: see child.steps
+import os
+import select
+import sys
+
+from orch_runtime.child.steps import keep_only
+from orch_runtime.errors import StartFailed
+from orch_runtime.kernel.descriptors import pidfd_open
+
+
+def hold_mounts(channel: _socket.socket, pid: int) -> None:
+    """Start the process that holds the tree attached to the next message; the message stays in the channel.
+
+    Args:
+        channel: connected to the container's first process. If that reports a failure instead, nothing is started.
+        pid: of the container's first process, a child of the caller.
+
+    Raises:
+        StartFailed: the container does not answer, or the process cannot be started.
+    """
+    try:
+        _, attached, _, _ = channel.recvmsg(1, _socket.CMSG_SPACE(4), _socket.MSG_PEEK)
+    except OSError as error:
+        raise StartFailed(f"the container's set-up did not finish: {error}", 1) from error
+    if not attached:
+        return
+    tree = int.from_bytes(attached[0][2], sys.byteorder)
+    child = os.fork()
+    if child == 0:
+        _detach_and_wait(tree, pid)
+    os.close(tree)
+    if os.waitpid(child, 0)[1]:
+        raise StartFailed("cannot start the process that holds the container's mounts; check the process limit", 1)
+
+
+def _detach_and_wait(tree: int, pid: int) -> None:
+    code = 1
+    try:
+        pidfd = pidfd_open(pid)
+        keep_only(tree, pidfd)
+        os.closerange(0, 3)  # engines read the runtime's output until it ends
+        os.chdir("/")
+        os.setsid()
+        if os.fork() == 0:
+            exited = select.poll()
+            exited.register(pidfd, select.POLLIN)
+            exited.poll()
+        code = 0
+    finally:
+        os._exit(code)
