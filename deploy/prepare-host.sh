@@ -24,7 +24,7 @@ example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python
 test_needs=(
   conntrack:conntrack prometheus:prometheus promtool:prometheus newuidmap:uidmap slirp4netns:slirp4netns
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
-  sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils debootstrap:debootstrap
+  sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils mkfs.ext4:e2fsprogs debootstrap:debootstrap
 )
 
 say() { printf 'prepare-host: %s\n' "$*" >&2; }
@@ -114,12 +114,12 @@ if [ "${1:-}" = --print-python ]; then
   find_python
   exit
 fi
+[ -n "${PYTHON:-}" ] || compgen -c python3 >/dev/null || install_packages python3
 missing=()
 for need in "${needs[@]}"; do
   package=${need#*:}
   is_installed "${need%%:*}" || [[ " ${missing[*]-} " == *" $package "* ]] || missing+=("$package")
 done
-[ -n "${PYTHON:-}" ] || compgen -c python3 >/dev/null || install_packages python3
 if [ "${1:-}" = --packages-only ]; then python=$(find_python); else python=$(find_python "$venv/bin/python"); fi
 "$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=("${python##*/}-venv")
 [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"

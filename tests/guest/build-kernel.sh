@@ -17,6 +17,7 @@ fi
 packages=(linux-source bc bison flex gcc libc6-dev make xz-utils)
 if ! dpkg-query --show "${packages[@]}" >/dev/null 2>&1; then
   echo "build-kernel: installing ${packages[*]}"
+  apt-get update -qq || true
   DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "${packages[@]}" >/dev/null
 fi
 source=$(find /usr/src -maxdepth 1 -name 'linux-source-*.tar.xz' | sort --version-sort | tail -n 1)
