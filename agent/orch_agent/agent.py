@@ -164,6 +164,7 @@ class Agent:
         )
         self._stats = StatsReader(self._runtime)
         workers = ImageWorkers()
+        pulls = ImagePulls(workers, self._images.root)
         peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
         self._preparation = Preparation(
             node=self._node,
@@ -176,7 +177,7 @@ class Agent:
             records=self._records,
             log_folder=places.state_dir / "logs",
             host_gateway=membership.host,
-            pull=ImagePulls(workers, self._images.root).pull,
+            pull=pulls.pull,
             fetch=peers.fetch,
             policies=places.policies,
             own_folders=(str(places.state_dir), str(places.run_dir)),
@@ -225,6 +226,7 @@ class Agent:
             collection=self._collection,
         )
         self._calls = NodeCalls(
+            transfers=lambda: pulls.transfers | peers.transfers,
             doctor=self._doctor,
             network=self._network_link,
             node=self._node,

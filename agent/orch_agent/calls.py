@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 
 from orch_agent.disk_usage import disk_usage
@@ -86,8 +86,10 @@ class NodeCalls:
         tasks: Callable[[], set[str]],
         doctor: NetworkDoctor,
         network: PacketLink,
+        transfers: Callable[[], Mapping[str, calls.ImageTransfer]],
     ) -> None:
         self._network = network
+        self._transfers = transfers
         self._doctor = doctor
         self._node = node
         self._images = images
@@ -107,6 +109,9 @@ class NodeCalls:
             if call.WhichOneof("call") == "network_examine":
                 examined = await self._doctor.examine(call.network_examine)
                 return calls.NodeCallResult(call_id=call.call_id, network_examine=examined)
+            if call.WhichOneof("call") == "image_transfers":
+                transfers = calls.ImageTransfersResult(transfers=self._transfers())
+                return calls.NodeCallResult(call_id=call.call_id, image_transfers=transfers)
             if call.WhichOneof("call") == "ports_try":
                 trials = await try_ports(self._network, call.ports_try.ports)
                 return calls.NodeCallResult(call_id=call.call_id, ports_try=calls.PortsTryResult(trials=trials))
@@ -140,6 +145,9 @@ class NodeCalls:
             case "image_inspect":
                 image = self._images.resolve(call.image_inspect.reference)
                 result.image_inspect.image.CopyFrom(image_summary(image, self._node))
+                tagged_at_unix_ms = self._images.tagged_at_unix_ms(call.image_inspect.reference)
+                result.image_inspect.image.tagged_at_unix_ms = tagged_at_unix_ms
+                result.image_inspect.chain_ids.extend(image.chain_ids)
                 result.image_inspect.config_json = write_config(self._images.document(image))
                 layers = [self._images.layers.get(chain_id) for chain_id in image.chain_ids]
                 result.image_inspect.layer_bytes.extend(layer.size_bytes if layer else 0 for layer in layers)

@@ -22,6 +22,7 @@ from orch_agent.images.errors import ImageError
 from orch_agent.images.store import ImageStore
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto import node_pb2 as calls
 from orch_rpc import logs
 from orch_rpc.errors import from_status
 
@@ -62,6 +63,8 @@ class ImagePeers:
         self._scratch = scratch
         self._channel = channel
         self._under_way: dict[str, asyncio.Task[None]] = {}
+        #: Progress of the downloads under way, by image id or digest.
+        self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_FETCHES)
 
     async def fetch(self, reference: str, image_id: str) -> None:
@@ -85,6 +88,7 @@ class ImagePeers:
 
     def _over(self, image_id: str, done: asyncio.Task[None]) -> None:
         self._under_way.pop(image_id, None)
+        self.transfers.pop(image_id, None)
         if not done.cancelled():
             done.exception()  # every caller may have gone
 
@@ -117,16 +121,24 @@ class ImagePeers:
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="fetch-") as file:
                 received = 0
+                source = dispatcher.ImageSource()
+                transfer = self.transfers[image_id] = calls.ImageTransfer(phase=calls.ImageTransfer.PHASE_PULLING)
                 async for part in dispatcher_pb2_grpc.RelayStub(channel).FetchImage(request):
+                    if part.HasField("source"):
+                        source = part.source
+                        transfer.peer = source.hostname
                     received += len(part.data)
+                    transfer.done_bytes, transfer.total_bytes = received, max(received, source.estimated_bytes)
                     if received > MAX_ARCHIVE_BYTES:
                         raise RelayFailed("RESOURCE_EXHAUSTED", f"it is larger than {MAX_ARCHIVE_BYTES >> 30} GiB")
                     await asyncio.to_thread(file.write, part.data)
                 file.flush()
+                transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
                 wish: dict[str, object] = {
                     "work": "accept",
                     "reference": reference,
                     "image_id": image_id,
+                    "tagged_at_unix_ms": source.tagged_at_unix_ms,
                     "root": str(self._images.root),
                     "upload": file.name,
                 }

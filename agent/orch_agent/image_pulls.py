@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from orch_agent.errors import RelayFailed
-from orch_agent.image_workers import ImageWorkers, events_of
+from orch_agent.image_workers import ImageWorkers, events_of, transfer_of
 from orch_agent.images.errors import ImageError
 from orch_agent.registry_logins import as_wish
 from orch_proto import node_pb2 as calls
@@ -34,6 +34,8 @@ class ImagePulls:
         self._workers = workers
         self._root = root
         self._under_way: dict[str, asyncio.Task[None]] = {}
+        #: Progress of the downloads under way, by reference.
+        self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_PULLS)
 
     async def pull(self, reference: str, login: calls.RegistryLogin | None = None) -> None:
@@ -53,6 +55,7 @@ class ImagePulls:
 
     def _over(self, reference: str, done: asyncio.Task[None]) -> None:
         self._under_way.pop(reference, None)
+        self.transfers.pop(reference, None)
         if not done.cancelled():
             done.exception()  # every caller may have gone
 
@@ -68,6 +71,8 @@ class ImagePulls:
         try:
             async with self._slots, asyncio.timeout(PULL_TIMEOUT_S), self._workers.worker() as worker:
                 async for event in events_of(worker, wish):
+                    if "transfer" in event:
+                        self.transfers[reference] = transfer_of(event)
                     if "error" in event:
                         raise PullFailed(str(event["error"]))
         except TimeoutError:

@@ -5,8 +5,8 @@ new interpreter costs hundreds. It is single-threaded, and its standard input is
 over a connection for each work:
 
 - for a build the client's own, or one that a relay serves: the conversation is that of `orch_proto.build_session`;
-- for the rest the daemon's: one line of JSON comes, and events go back as lines of JSON, ``{"progress": …}`` any number
-  of times, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
+- for the rest the daemon's: one line of JSON comes, and events go back as lines of JSON, ``{"progress": …}`` and
+  ``{"transfer": …}`` any number of times, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
 
 A work whose connection is closed by the other side ends itself, and removes what it made halfway.
 """
@@ -22,6 +22,7 @@ import socket
 import sys
 import threading
 import time
+from dataclasses import asdict
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -31,6 +32,7 @@ from orch_agent.build.errors import BuildError
 from orch_agent.images.errors import ImageError, ImageNotFound, InvalidReference
 from orch_agent.images.model import ImageInfo
 from orch_agent.images.registry.errors import NotInRegistry
+from orch_agent.images.registry.meter import OnTransfer
 from orch_agent.images.registry.pull import pull
 from orch_agent.images.registry.push import push
 from orch_agent.images.saving import Saving
@@ -78,9 +80,10 @@ def _code_of(error: Exception) -> str:
 def work(connection: socket.socket) -> None:
     """Do the work that is asked for on a connection, and tell what becomes of it."""
     with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as answers:
+        writing = threading.Lock()  # layers are downloaded in threads
 
         def say(**event: object) -> None:
-            with contextlib.suppress(BrokenPipeError):  # who has gone is noticed below
+            with writing, contextlib.suppress(BrokenPipeError):  # who has gone is noticed below
                 answers.write(json.dumps(event) + "\n")
                 answers.flush()
 
@@ -89,7 +92,9 @@ def work(connection: socket.socket) -> None:
             return
         threading.Thread(target=_end_with, args=(connection,), name="caller", daemon=True).start()
         try:
-            images = _work(json.loads(line), lambda text: say(progress=text))
+            images = _work(
+                json.loads(line), lambda text: say(progress=text), lambda transfer: say(transfer=asdict(transfer))
+            )
             say(images=[image.id for image in images])
         except (ImageError, BuildError, OSError) as error:
             say(error=str(error), code=_code_of(error))
@@ -101,19 +106,19 @@ def _end_with(connection: socket.socket) -> None:
     end_now()
 
 
-def _work(wish: dict[str, Any], progress: Any) -> list[ImageInfo]:
+def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[ImageInfo]:
     store = ImageStore(Path(wish["root"]))
     match wish["work"]:
         case "pull":
-            return [pull(store, wish["reference"], progress, login=read_wish(wish["login"]))]
+            return [pull(store, wish["reference"], progress, on_transfer=on_transfer, login=read_wish(wish["login"]))]
         case "push":
-            return [push(store, wish["reference"], progress, login=read_wish(wish["login"]))]
+            return [push(store, wish["reference"], progress, on_transfer=on_transfer, login=read_wish(wish["login"]))]
         case "save":
             with Path(wish["archive"]).open("wb") as archive:
                 saving = Saving(store, archive.write, leave_out=wish["leave_out"], offline=wish["offline"])
                 return list(saving.save(wish["references"]))
         case "accept":
-            return [store.accept(Path(wish["upload"]), wish["image_id"], wish["reference"])]
+            return [store.accept(Path(wish["upload"]), wish["image_id"], wish["reference"], wish["tagged_at_unix_ms"])]
         case "load":
             return list(store.load(Path(wish["upload"])))
         case "import":

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from orch_agent.errors import RelayFailed
+from orch_proto.node_pb2 import ImageTransfer
 
 KEPT_S = 120.0
 """How long the process waits for the next work (it holds some 20 MiB meanwhile)."""
@@ -125,3 +126,10 @@ async def events_of(worker: ImageWorker, wish: dict[str, object]) -> AsyncIterat
         yield event
     if not final:
         raise RelayFailed("INTERNAL", "the image worker ended without a result; see the node's log")
+
+
+def transfer_of(event: Mapping[str, object]) -> ImageTransfer:
+    """Converts a worker's ``transfer`` event to its message."""
+    fields = event["transfer"]
+    assert isinstance(fields, dict)
+    return ImageTransfer(**fields)

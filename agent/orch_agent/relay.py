@@ -21,7 +21,7 @@ from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_collection import ImageCollection
 from orch_agent.image_peers import ImagePeers, archive_pipe, pieces
-from orch_agent.image_workers import ImageWorkers, events_of
+from orch_agent.image_workers import ImageWorkers, events_of, transfer_of
 from orch_agent.images.registry.pull import check_login
 from orch_agent.images.store import ImageStore
 from orch_agent.log_order import in_order
@@ -132,9 +132,7 @@ class RelayServer:
             case "image_save":
                 await self._serve_image_save(call.image_save, stream)
             case "image_fetch":
-                await self._peers.fetch(call.image_fetch.reference, call.image_fetch.image_id)
-                fetched = image_summary(self._images.resolve(call.image_fetch.image_id), self._node)
-                await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
+                await self._serve_fetch(call.image_fetch, stream)
             case "image_prune":
                 await self._serve_prune(call.image_prune, stream)
             case "registry_check":
@@ -264,6 +262,22 @@ class RelayServer:
                 passing.cancel()
                 await asyncio.gather(passing, return_exceptions=True)
 
+    async def _serve_fetch(self, call: calls.ImageFetchCall, stream: _Stream) -> None:
+        """Fetches an image from another node and reports the progress."""
+        fetching = asyncio.create_task(self._peers.fetch(call.reference, call.image_id), name="image-fetch")
+        try:
+            while not (await asyncio.wait({fetching}, timeout=defaults.TRANSFER_PROGRESS_MS / 1000))[0]:
+                if transfer := self._peers.transfers.get(call.image_id):
+                    await _say(stream, calls.RelayOutput(image_transfer=transfer))
+            await fetching
+        finally:
+            fetching.cancel()
+        if "@" not in call.reference:
+            # The user chose this image, so it replaces even one that was tagged later on this node.
+            await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
+        fetched = image_summary(self._images.resolve(call.image_id), self._node)
+        await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
+
     async def _serve_prune(self, call: calls.ImagePruneCall, stream: _Stream) -> None:
         """Removes what nothing wants, and tells how far it is, as large images take their time."""
         work = self._collection.prune_build_cache() if call.only_build_cache else self._collection.prune(named=call.all)
@@ -282,6 +296,8 @@ class RelayServer:
         if "progress" in event:
             progress = calls.BuildProgress(text=str(event["progress"]))
             await _say(stream, calls.RelayOutput(build_progress=progress))
+        elif "transfer" in event:
+            await _say(stream, calls.RelayOutput(image_transfer=transfer_of(event)))
         elif "error" in event:
             raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
         elif "images" in event:

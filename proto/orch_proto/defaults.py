@@ -287,6 +287,18 @@ LEADER_WAIT_MS: Final = _integer(
     _G, "wait for a leader", 5_000, "ms", "default", "an election takes less; then the caller is told that none leads"
 )
 NODE_CALL_TIMEOUT_MS: Final = _integer(_G, "question to a node", 5_000, "ms", "default", "Swarm's dispatcher time-out")
+CLIENT_PROBE_INTERVAL_MS: Final = _integer(
+    _G, "silence before `orch` probes its manager", 500, "ms", "default", "a probe is one empty read"
+)
+CLIENT_PROBE_TIMEOUT_MS: Final = _integer(
+    _G, "probe of a manager by `orch`", 1_500, "ms", "default", "two missed probes outlast an election"
+)
+CLIENT_RECONNECT_MS: Final = _integer(
+    _G, "`orch` reconnects to a manager for", 30_000, "ms", "default", "enough for a manager to restart"
+)
+TRANSFER_PROGRESS_MS: Final = _integer(
+    _G, "interval of image transfer progress", 250, "ms", "default", "looks continuous on a terminal"
+)
 DISK_CALL_TIMEOUT_MS: Final = _integer(
     _G, "question that makes a node walk through its disk", 60_000, "ms", "default", "millions of files take that long"
 )

@@ -120,19 +120,54 @@ class FetchImagePart(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DATA_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
+    @_builtins.property
+    def source(self) -> Global___ImageSource:
+        """Present in a part without data that precedes the archive."""
+
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
+        source: Global___ImageSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FetchImagePart: _TypeAlias = FetchImagePart  # noqa: Y015
+
+@_typing.final
+class ImageSource(_message.Message):
+    """The node that sends an image."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    ESTIMATED_BYTES_FIELD_NUMBER: _builtins.int
+    TAGGED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    hostname: _builtins.str
+    estimated_bytes: _builtins.int
+    """Size of the files in the layers that are sent."""
+    tagged_at_unix_ms: _builtins.int
+    """When the requested tag was last assigned to this image on any node. 0 if it names another image by now."""
+    def __init__(
+        self,
+        *,
+        hostname: _builtins.str = ...,
+        estimated_bytes: _builtins.int = ...,
+        tagged_at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["estimated_bytes", b"estimated_bytes", "hostname", b"hostname", "tagged_at_unix_ms", b"tagged_at_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageSource: _TypeAlias = ImageSource  # noqa: Y015
 
 @_typing.final
 class ImageNames(_message.Message):

@@ -132,6 +132,7 @@ class ImageSummary(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     NODE_HOSTNAME_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    TAGGED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"sha256:…" of the image's configuration."""
     created_at_unix_ms: _builtins.int
@@ -140,6 +141,8 @@ class ImageSummary(_message.Message):
     """Bytes no other image on the node shares."""
     node_id: _builtins.str
     node_hostname: _builtins.str
+    tagged_at_unix_ms: _builtins.int
+    """Only in an ImageInspectResult: when the requested tag was last assigned to this image. 0 if unknown."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"web:1"; empty for an untagged image."""
@@ -160,10 +163,11 @@ class ImageSummary(_message.Message):
         node_id: _builtins.str = ...,
         node_hostname: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        tagged_at_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "id", b"id", "labels", b"labels", "node_hostname", b"node_hostname", "node_id", b"node_id", "platform", b"platform", "references", b"references", "size_bytes", b"size_bytes", "unique_bytes", b"unique_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "id", b"id", "labels", b"labels", "node_hostname", b"node_hostname", "node_id", b"node_id", "platform", b"platform", "references", b"references", "size_bytes", b"size_bytes", "tagged_at_unix_ms", b"tagged_at_unix_ms", "unique_bytes", b"unique_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -230,6 +234,7 @@ class ImageInspectResult(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     CONFIG_JSON_FIELD_NUMBER: _builtins.int
     LAYER_BYTES_FIELD_NUMBER: _builtins.int
+    CHAIN_IDS_FIELD_NUMBER: _builtins.int
     config_json: _builtins.bytes
     """The OCI image configuration."""
     @_builtins.property
@@ -238,16 +243,21 @@ class ImageInspectResult(_message.Message):
     def layer_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Of each layer's files, lowest first."""
 
+    @_builtins.property
+    def chain_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of each layer, lowest first."""
+
     def __init__(
         self,
         *,
         image: Global___ImageSummary | None = ...,
         config_json: _builtins.bytes = ...,
         layer_bytes: _abc.Iterable[_builtins.int] | None = ...,
+        chain_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_json", b"config_json", "image", b"image", "layer_bytes", b"layer_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain_ids", b"chain_ids", "config_json", b"config_json", "image", b"image", "layer_bytes", b"layer_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1023,6 +1033,7 @@ class NodeCall(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
+    IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     @_builtins.property
     def image_list(self) -> Global___ImageListCall: ...
@@ -1046,6 +1057,8 @@ class NodeCall(_message.Message):
     def network_examine(self) -> Global___NetworkExamineCall: ...
     @_builtins.property
     def ports_try(self) -> Global___PortsTryCall: ...
+    @_builtins.property
+    def image_transfers(self) -> Global___ImageTransfersCall: ...
     def __init__(
         self,
         *,
@@ -1061,12 +1074,13 @@ class NodeCall(_message.Message):
         disk_usage: Global___DiskUsageCall | None = ...,
         network_examine: Global___NetworkExamineCall | None = ...,
         ports_try: Global___PortsTryCall | None = ...,
+        image_transfers: Global___ImageTransfersCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -1089,6 +1103,7 @@ class NodeCallResult(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
+    IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     @_builtins.property
     def error(self) -> Global___CallError:
@@ -1116,6 +1131,8 @@ class NodeCallResult(_message.Message):
     def network_examine(self) -> Global___NetworkExamineResult: ...
     @_builtins.property
     def ports_try(self) -> Global___PortsTryResult: ...
+    @_builtins.property
+    def image_transfers(self) -> Global___ImageTransfersResult: ...
     def __init__(
         self,
         *,
@@ -1132,12 +1149,13 @@ class NodeCallResult(_message.Message):
         disk_usage: Global___DiskUsageResult | None = ...,
         network_examine: Global___NetworkExamineResult | None = ...,
         ports_try: Global___PortsTryResult | None = ...,
+        image_transfers: Global___ImageTransfersResult | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1429,17 +1447,21 @@ class ImageFetchCall(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
+    TAGGED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     image_id: _builtins.str
+    tagged_at_unix_ms: _builtins.int
+    """When the tag was assigned on the node that has the image."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         image_id: _builtins.str = ...,
+        tagged_at_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "reference", b"reference", "tagged_at_unix_ms", b"tagged_at_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1856,6 +1878,7 @@ class RelayOutput(_message.Message):
     LOG_LINES_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     ATTACHED_FIELD_NUMBER: _builtins.int
+    IMAGE_TRANSFER_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     """the node took the call and waits for data"""
     data: _builtins.bytes
@@ -1876,6 +1899,8 @@ class RelayOutput(_message.Message):
     def attached(self) -> Global___AttachedStreams:
         """in place of `ready`"""
 
+    @_builtins.property
+    def image_transfer(self) -> Global___ImageTransfer: ...
     def __init__(
         self,
         *,
@@ -1888,12 +1913,13 @@ class RelayOutput(_message.Message):
         log_lines: Global___LogLines | None = ...,
         data: _builtins.bytes = ...,
         attached: Global___AttachedStreams | None = ...,
+        image_transfer: Global___ImageTransfer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "ready", b"ready", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "ready", b"ready", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "ready", b"ready", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "ready", b"ready", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 
@@ -1996,3 +2022,116 @@ class RelayResult(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__exit_code) -> _WhichOneofReturnType__exit_code | None: ...
 
 Global___RelayResult: _TypeAlias = RelayResult  # noqa: Y015
+
+@_typing.final
+class ImageTransfer(_message.Message):
+    """Progress of an image download or upload. Nodes keep it in memory; it never enters the Raft log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ImageTransfer._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PHASE_UNSPECIFIED: ImageTransfer._Phase.ValueType  # 0
+        PHASE_PULLING: ImageTransfer._Phase.ValueType  # 1
+        PHASE_UNPACKING: ImageTransfer._Phase.ValueType  # 2
+        PHASE_COMPRESSING: ImageTransfer._Phase.ValueType  # 3
+        PHASE_PUSHING: ImageTransfer._Phase.ValueType  # 4
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    PHASE_UNSPECIFIED: ImageTransfer.Phase.ValueType  # 0
+    PHASE_PULLING: ImageTransfer.Phase.ValueType  # 1
+    PHASE_UNPACKING: ImageTransfer.Phase.ValueType  # 2
+    PHASE_COMPRESSING: ImageTransfer.Phase.ValueType  # 3
+    PHASE_PUSHING: ImageTransfer.Phase.ValueType  # 4
+
+    PHASE_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    DONE_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    LAYER_FIELD_NUMBER: _builtins.int
+    phase: Global___ImageTransfer.Phase.ValueType
+    peer: _builtins.str
+    """The registry, or the host name of the other node."""
+    done_bytes: _builtins.int
+    total_bytes: _builtins.int
+    """An estimate for transfers between nodes and for compression. Never less than done_bytes."""
+    layer: _builtins.str
+    """Short id of the layer that the figures describe; empty if they describe the whole image."""
+    def __init__(
+        self,
+        *,
+        phase: Global___ImageTransfer.Phase.ValueType = ...,
+        peer: _builtins.str = ...,
+        done_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        layer: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageTransfer: _TypeAlias = ImageTransfer  # noqa: Y015
+
+@_typing.final
+class ImageTransfersCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageTransfersCall: _TypeAlias = ImageTransfersCall  # noqa: Y015
+
+@_typing.final
+class ImageTransfersResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TransfersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___ImageTransfer: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___ImageTransfer | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transfers(self) -> _containers.MessageMap[_builtins.str, Global___ImageTransfer]:
+        """Downloads in progress, by the image id or digest that tasks are pinned to."""
+
+    def __init__(
+        self,
+        *,
+        transfers: _abc.Mapping[_builtins.str, Global___ImageTransfer] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transfers", b"transfers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageTransfersResult: _TypeAlias = ImageTransfersResult  # noqa: Y015

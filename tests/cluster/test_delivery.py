@@ -112,3 +112,33 @@ def test_what_a_stack_builds_is_delivered(apart: Playground, busybox: str) -> No
     gone = apart.orch("image", "prune", "--all").stdout
     assert gone.count(f"Deleted: {ids[0]} ") == gone.count(f"Deleted: {ids[1]} ") == 3
     assert apart.orch("image", "ls", "-q").stdout == ""
+
+
+@pytest.mark.long
+def test_the_image_tagged_last_is_deployed(apart: Playground, tmp_path: Path) -> None:
+    """That holds for metadata-only builds, cached builds, builds on other nodes, tags, loads and deliveries."""
+    apart.orch("image", "push", "--to-cluster", "test:1")
+
+    def build(value: str, node: str) -> str:
+        (tmp_path / "Dockerfile").write_text(f"FROM test:1\nENV A={value}\n")
+        apart.orch("image", "build", "--node", node, "--tag", "same:1", str(tmp_path))
+        return holders(apart, "same:1")[node]
+
+    def deployed(name: str = "same:1") -> str:
+        apart.deploy("same", EVERYWHERE.replace("IMAGE", name), "--detach")
+        return apart.services()["same_web"].spec.task.container.image_digest
+
+    for value, node in (("1", "node-1"), ("2", "node-1"), ("1", "node-1"), ("3", "node-2")):
+        saved = build(value, node)
+        assert deployed() == saved
+    apart.orch("image", "save", "same:1", "-o", str(tmp_path / "saved.tar"))
+    latest = build("4", "node-1")
+    apart.orch("image", "tag", "same:1", "same:2")
+    assert deployed("same:2") == latest
+    apart.orch("image", "load", "--node", "node-3", str(tmp_path / "saved.tar"))
+    assert deployed() == saved
+    apart.orch("stack", "rm", "same")
+    chosen = build("5", "node-1")
+    build("6", "node-2")
+    apart.orch("image", "push", "--to-cluster", "--node", "node-1", "same:1")
+    assert set(holders(apart, "same:1").values()) == {chosen}

@@ -1,8 +1,9 @@
 """The table of images and their names: one file, replaced as a whole."""
 
 import json
+import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from orch_agent.images import files
@@ -27,24 +28,35 @@ class Index:
 
     images: Mapping[str, IndexEntry] = field(default_factory=dict)
     references: Mapping[str, str] = field(default_factory=dict)
+    #: When each reference was last assigned, in Unix milliseconds. Tables of older versions have no times.
+    tagged_at: Mapping[str, int] = field(default_factory=dict)
 
     def names_of(self, image_id: str) -> tuple[str, ...]:
         """Canonical references that name an image, sorted."""
         return tuple(sorted(name for name, target in self.references.items() if target == image_id))
 
-    def with_image(self, entry: IndexEntry, names: tuple[str, ...]) -> "Index":
-        """The table with an image added and names pointed at it."""
-        return Index({**self.images, entry.id: entry}, {**self.references, **dict.fromkeys(names, entry.id)})
+    def with_image(self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int) -> "Index":
+        """The table with an image added and names pointed at it at the given time."""
+        return Index(
+            {**self.images, entry.id: entry},
+            {**self.references, **dict.fromkeys(names, entry.id)},
+            {**self.tagged_at, **dict.fromkeys(names, tagged_at_unix_ms)},
+        )
+
+    def next_tag_time(self, names: tuple[str, ...]) -> int:
+        """The current Unix time in milliseconds, but always after the names' last assignment: clocks differ."""
+        return max([time.time_ns() // 1_000_000, *(self.tagged_at.get(name, 0) + 1 for name in names)])
 
     def without_names(self, names: tuple[str, ...]) -> "Index":
         """The table without some names; their images stay."""
-        return Index(self.images, {name: target for name, target in self.references.items() if name not in names})
+        return replace(self, references={name: target for name, target in self.references.items() if name not in names})
 
     def without_image(self, image_id: str) -> "Index":
         """The table without an image and its names."""
         return Index(
             {key: entry for key, entry in self.images.items() if key != image_id},
             {name: target for name, target in self.references.items() if target != image_id},
+            self.tagged_at,
         )
 
 
@@ -62,7 +74,7 @@ def read(path: Path) -> Index:
             image_id: IndexEntry(image_id, tuple(item["chain_ids"]), item["size_bytes"], item["manifest_digest"])
             for image_id, item in raw["images"].items()
         }
-        return Index(images, dict(raw["references"]))
+        return Index(images, dict(raw["references"]), dict(raw.get("tagged_at", {})))
     except FileNotFoundError:
         return Index()
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -82,5 +94,6 @@ def write(path: Path, index: Index, *, durable: bool) -> None:
             for entry in index.images.values()
         },
         "references": dict(index.references),
+        "tagged_at": {name: at for name, at in index.tagged_at.items() if name in index.references},
     }
     files.write_atomically(path, json.dumps(raw, indent=1, sort_keys=True).encode(), durable=durable)

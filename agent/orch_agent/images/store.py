@@ -102,6 +102,11 @@ class ImageStore:
         table = index.read(self._table)
         return self._info(table, self._find(table, name_or_id))
 
+    def tagged_at_unix_ms(self, name: str) -> int:
+        """When a name was last assigned by a build, tag, load, import or pull; 0 if unknown."""
+        table = index.read(self._table)
+        return table.tagged_at.get(self._canonical_in(table, name) or "", 0)
+
     def list(self) -> tuple[ImageInfo, ...]:
         """All images, named ones first, sorted by name."""
         table = index.read(self._table)
@@ -200,7 +205,7 @@ class ImageStore:
         self.collect_garbage()
         return infos
 
-    def accept(self, source: Path, wanted: str, name: str) -> ImageInfo:
+    def accept(self, source: Path, wanted: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
         """Take in the one image that was asked for from an archive that another node made; layers may be left out.
 
         It gets the name `name` and no other, whatever the archive says, and in its repository the digests that lead to
@@ -210,6 +215,7 @@ class ImageStore:
             source: the archive.
             wanted: the image's id, or its name in a registry with a digest.
             name: as people wrote it.
+            tagged_at_unix_ms: when the name was assigned on the other node. A later assignment here is kept.
 
         Raises:
             ArchiveRefused: the archive is malformed, hostile or too large, or has another image.
@@ -230,6 +236,7 @@ class ImageStore:
                 references=names if parsed.digest else (parsed, *names),
                 manifest_raw=documents[0] if documents else b"",
                 indexes=documents[1:],
+                tagged_at_unix_ms=tagged_at_unix_ms,
             )
         self.collect_garbage()
         return info
@@ -257,6 +264,7 @@ class ImageStore:
         references: Collection[reference.Reference] = (),
         manifest_raw: bytes = b"",
         indexes: Collection[bytes] = (),
+        tagged_at_unix_ms: int | None = None,
     ) -> ImageInfo:
         """Add an image whose layers are in the store; the caller is within `ingesting()`.
 
@@ -265,6 +273,7 @@ class ImageStore:
             references: its names.
             manifest_raw: the manifest it came by, if it did.
             indexes: those that led to the manifest; each is kept as long as a name has its digest.
+            tagged_at_unix_ms: for a copy from another node, when its names were assigned there; None means now.
 
         Raises:
             StoreCorrupt: a layer is not in the store.
@@ -285,14 +294,18 @@ class ImageStore:
             self._write_blob(raw)
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
-            before = index.read(self._table)
-            table = before.with_image(entry, tuple(ref.canonical for ref in references))
-            if table != before:  # a build from the cache alone need not wait for the disk
-                index.write(self._table, table, durable=self._durable)
+            table = index.read(self._table)
+            names = tuple(ref.canonical for ref in references)
+            at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
+            names = tuple(name for name in names if table.tagged_at.get(name, 0) <= at_ms)
+            table = table.with_image(entry, names, at_ms)
+            index.write(self._table, table, durable=self._durable)
         return self._info(table, entry)
 
-    def tag(self, source: str, target: str) -> ImageInfo:
+    def tag(self, source: str, target: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
         """Give an image a further name; a name that pointed elsewhere moves.
+
+        `tagged_at_unix_ms` is the time to record for the name; 0 means now.
 
         Raises:
             ImageNotFound: there is no image `source`.
@@ -304,7 +317,8 @@ class ImageStore:
         with files.locked(self.root / "lock"):
             table = index.read(self._table)
             entry = self._find(table, source)
-            table = table.with_image(entry, (new.canonical,))
+            names = (new.canonical,)
+            table = table.with_image(entry, names, tagged_at_unix_ms or table.next_tag_time(names))
             index.write(self._table, table, durable=self._durable)
         return self._info(table, entry)
 

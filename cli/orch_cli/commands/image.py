@@ -233,6 +233,7 @@ def _configure_save(parser: argparse.ArgumentParser) -> None:
 
 async def _run_save(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
+    from orch_cli.deploy.delivery import tagged_last
     from orch_cli.deploy.transfer import send_to_node
     from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, NodeCall, RelayCall
 
@@ -244,7 +245,7 @@ async def _run_save(arguments: argparse.Namespace) -> int:
         holders = await ask_nodes(stub, question, arguments.node, doing)
         call = RelayCall(image_save=ImageSaveCall(references=arguments.references))
         with _whole_file(arguments.output) as file:
-            await send_to_node(stub, call, iter(()), doing=doing, node=holders[0].node_id, take=file.write)
+            await send_to_node(stub, call, iter(()), doing=doing, node=tagged_last(holders).node_id, take=file.write)
     return EXIT_OK
 
 
@@ -347,10 +348,11 @@ async def _send(
 ) -> list[ImageSummary]:
     from orch_cli.connection import control
     from orch_cli.deploy.transfer import send_to_node
+    from orch_cli.output.transfers import TransferDisplay
 
-    show = (lambda _text: None) if arguments.quiet else None
+    display = TransferDisplay(sys.stderr, quiet=arguments.quiet)
     async with control(arguments.host) as stub:
-        result = await send_to_node(stub, call, chunks, doing=doing, node=arguments.node, show=show)
+        result = await send_to_node(stub, call, chunks, doing=doing, node=arguments.node, display=display)
     return list(result.images)
 
 

@@ -12,7 +12,7 @@ from orch_cli.build.progress import make_progress
 from orch_cli.build.relayed import build_through_manager
 from orch_cli.build.wish import IMAGE
 from orch_cli.connection import calling
-from orch_cli.deploy.delivery import deliver_image
+from orch_cli.deploy.delivery import deliver_image, tagged_last
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.git_checkout import without_credentials
@@ -94,8 +94,13 @@ async def tag_image(stub: ControlAsyncStub, source: str, target: str, node: str 
     Raises:
         OrchError: no node could do it.
     """
-    call = NodeCall(image_tag=ImageTagCall(source=source, target=target))
+    inspect = NodeCall(image_inspect=ImageInspectCall(reference=source))
     with calling(f"tag the image {source}"):
+        found = await stub.CallNodes(CallNodesRequest(node=node, call=inspect), timeout=CALL_TIMEOUT_S)
+        holders = [item for item in found.answers if item.result.HasField("image_inspect")]
+        # By id, or a node with an outdated image under the source name would give that one the newest tag.
+        image = tagged_last(holders).result.image_inspect.image.id if holders else source
+        call = NodeCall(image_tag=ImageTagCall(source=image, target=target))
         answer = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=CALL_TIMEOUT_S)
     if not any(item.result.HasField("image_tag") for item in answer.answers):
         errors = [item.result.error for item in answer.answers]

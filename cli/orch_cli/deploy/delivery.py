@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import calling
 from orch_cli.deploy.transfer import send_to_node
 from orch_cli.errors import CliError, format_error
+from orch_cli.output.transfers import TransferDisplay
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, NodeAnswer
 from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
@@ -57,25 +59,32 @@ async def deliver_image(
     slots = asyncio.Semaphore(_AT_ONCE)
     failed: list[tuple[str, str]] = []
     got_it: list[str] = []
+    display = TransferDisplay(sys.stderr, quiet=quiet)
+    tagged_at = max((answer.result.image_inspect.image.tagged_at_unix_ms for answer in had_it), default=0)
 
     async def one(answer: NodeAnswer) -> None:
-        fetch = RelayCall(image_fetch=ImageFetchCall(reference=reference, image_id=image_id))
+        fetch = RelayCall(
+            image_fetch=ImageFetchCall(reference=reference, image_id=image_id, tagged_at_unix_ms=tagged_at)
+        )
         try:
             async with slots:
-                await send_to_node(stub, fetch, iter(()), doing=doing, node=answer.node_id, show=lambda _text: None)
+                await send_to_node(
+                    stub, fetch, iter(()), doing=doing, node=answer.node_id, display=display, label=answer.node_hostname
+                )
         except OrchError as error:
             failed.append((answer.node_hostname, error.why or error.what))
-            if not quiet:
-                print(
-                    format_error(f"node {answer.node_hostname}: {error.what}", error.why, error.todo), file=sys.stderr
-                )
+            display.message(format_error(f"node {answer.node_hostname}: {error.what}", error.why, error.todo))
             return
         got_it.append(answer.node_hostname)
-        if not quiet:
-            print(f"{reference} delivered to {answer.node_hostname}", file=sys.stderr, flush=True)
+        display.message(f"{reference} delivered to {answer.node_hostname}")
 
     await asyncio.gather(*(one(answer) for answer in lack_it))
     return Delivered(tuple(answer.node_hostname for answer in had_it), tuple(sorted(got_it)), tuple(sorted(failed)))
+
+
+def tagged_last(holders: Iterable[NodeAnswer]) -> NodeAnswer:
+    """Of the answers to an image inspection, returns the one whose image received the tag last."""
+    return max(holders, key=lambda answer: answer.result.image_inspect.image.tagged_at_unix_ms)
 
 
 def _id_to_deliver(answers: list[NodeAnswer], node: str, doing: str) -> str:

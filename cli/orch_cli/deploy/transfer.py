@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import calling
 from orch_cli.errors import CliError
+from orch_cli.output.transfers import TransferDisplay
 from orch_proto.control_pb2 import SendToNodeRequest, SendToNodeStart
 from orch_proto.node_pb2 import RelayCall, RelayInput, RelayResult
 from orch_rpc.errors import from_call_error
@@ -26,7 +28,8 @@ async def send_to_node(
     *,
     doing: str,
     node: str = "",
-    show: Callable[[str], None] | None = None,
+    display: TransferDisplay | None = None,
+    label: str = "",
     take: Callable[[bytes], object] | None = None,
 ) -> RelayResult:
     """Sends ``call`` and its data to a node.
@@ -37,22 +40,26 @@ async def send_to_node(
         chunks: the data, in pieces of at most a relay frame.
         doing: for messages, as in "cannot build the image web:1".
         node: reference of the node; empty: the manager's own.
-        show: takes progress as text.
+        display: shows the progress; by default on standard error.
+        label: names this transfer on a shared display.
         take: takes data that the node sends, in pieces.
 
     Raises:
         OrchError: the call failed, on the way or on the node.
         CliError: the stream ended without a result, or the data could not be read.
     """
-    show = show or _show_on_stderr
+    display = display or TransferDisplay(sys.stderr)
     failure: list[CliError] = []
     result: RelayResult | None = None
-    with calling(doing):
+    with calling(doing), ExitStack() as cleanup:
+        cleanup.callback(display.finish, label)
         stream = stub.SendToNode(_requests(call, chunks, node, failure), timeout=TIMEOUT_S)
         async for output in stream:
             which = output.WhichOneof("output")
             if which == "build_progress":
-                show(output.build_progress.text)
+                display.message(output.build_progress.text)
+            elif which == "image_transfer":
+                display.update(output.image_transfer, label)
             elif which == "data" and take is not None:
                 await asyncio.to_thread(take, output.data)
             elif which == "error":
@@ -69,10 +76,6 @@ async def send_to_node(
             f"cannot {doing}", "the node ended the call without a result", "look at the log of orchd on that node"
         )
     return result
-
-
-def _show_on_stderr(text: str) -> None:
-    print(text.rstrip("\n"), file=sys.stderr, flush=True)
 
 
 async def _requests(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
 from typing import Final
@@ -13,7 +14,8 @@ from orch_manager.relay.errands import Errands
 from orch_manager.scheduler.constraints import normal_architecture
 from orch_manager.store.store import Store
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import FetchImageRequest
+from orch_proto.control_pb2 import NodeAnswer
+from orch_proto.dispatcher_pb2 import FetchImagePart, FetchImageRequest, ImageSource
 from orch_proto.image_mounts import all_images
 from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, NodeCall, RelayCall
 from orch_proto.objects_pb2 import Node, Task
@@ -44,7 +46,7 @@ class ImageDelivery:
         self._calls = calls
         self._errands = errands
 
-    async def fetch(self, request: FetchImageRequest) -> AsyncIterator[bytes]:
+    async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
         """The archive of an image, in pieces, from the first node that gives it.
 
         Raises:
@@ -56,7 +58,14 @@ class ImageDelivery:
         current_call().require_node(request.node_id)
         self._check(what, request)
         reasons: list[OrchError] = []
-        for node_id, hostname in await self._holders(request):
+        holders, tagged_at_unix_ms = await asyncio.gather(self._holders(request), self._tag_time(request))
+        present = set(request.chains_here)
+        for holder in holders:
+            node_id, hostname, image = holder.node_id, holder.node_hostname, holder.result.image_inspect
+            layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # older nodes send no chain ids
+            size_bytes = sum(size for chain_id, size in layers if chain_id not in present)
+            source = ImageSource(hostname=hostname, estimated_bytes=size_bytes, tagged_at_unix_ms=tagged_at_unix_ms)
+            yield FetchImagePart(source=source)
             passed_on = 0
             call = ImageSaveCall(references=[request.image_id], chains_here=request.chains_here, offline=True)
             try:
@@ -65,7 +74,7 @@ class ImageDelivery:
                         kind = output.WhichOneof("output")
                         if kind == "data":
                             passed_on += len(output.data)
-                            yield output.data
+                            yield FetchImagePart(data=output.data)
                         elif kind == "error":
                             raise from_call_error(output.error.code, output.error.message)
                         elif kind == "result":
@@ -94,7 +103,14 @@ class ImageDelivery:
                 return
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 
-    async def _holders(self, request: FetchImageRequest) -> list[tuple[str, str]]:
+    async def _tag_time(self, request: FetchImageRequest) -> int:
+        """When the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if unknown."""
+        question = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
+        answers = await self._calls.ask_all(self._calls.ready_nodes(), question)
+        images = [answer.result.image_inspect.image for answer in answers]
+        return max((image.tagged_at_unix_ms for image in images if image.id == request.image_id), default=0)
+
+    async def _holders(self, request: FetchImageRequest) -> list[NodeAnswer]:
         nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]
         question = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
         answers = await self._calls.ask_all(nodes, question)
@@ -108,7 +124,7 @@ class ImageDelivery:
             return image.id == request.image_id
 
         return [
-            (answer.node_id, answer.node_hostname)
+            answer
             for answer in answers
             if answer.result.HasField("image_inspect") and is_right(answer.result.image_inspect.image)
         ]

@@ -46,8 +46,8 @@ class RelayService(RelayServicer):
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> AsyncIterator[FetchImagePart]:
         """See dispatcher.proto."""
         del context
-        async for data in self._delivery.fetch(request):
-            yield FetchImagePart(data=data)
+        async for part in self._delivery.fetch(request):
+            yield part
 
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
         """See dispatcher.proto."""

@@ -8,6 +8,7 @@ from orch_agent.images import reference
 from orch_agent.images.errors import ImageNotFound, InvalidReference
 from orch_agent.images.model import ConfigDocument, ImageConfig, write_config
 from orch_agent.images.registry.errors import RegistryDenied, RegistryUnreachable
+from orch_agent.images.registry.meter import Phase, Transfer
 from orch_agent.images.registry.pull import pull
 from orch_agent.images.registry.push import push
 from orch_agent.images.registry.settings import Settings
@@ -138,3 +139,19 @@ def test_what_is_not_here_or_has_a_digest_is_not_pushed(store: ImageStore) -> No
         pushed(store, "localhost:1/absent:1")
     with pytest.raises(InvalidReference, match="push a name with a tag"):
         pushed(store, f"localhost:1/web@sha256:{'0' * 64}")
+
+
+@needs_registry
+def test_push_and_pull_count_bytes(store: ImageStore, tmp_path: Path) -> None:
+    """Both report the registry and end at the compressed size of the layer."""
+    sent: list[Transfer] = []
+    received: list[Transfer] = []
+    with RealRegistry(tmp_path) as registry:
+        name = f"{registry.host}/counted:1"
+        made_here(store, name)
+        push(store, name, lambda _text: None, NONE, on_transfer=sent.append)
+        pull(ImageStore(tmp_path / "other", durable=False), name, lambda _text: None, NONE, on_transfer=received.append)
+    size = sent[-1].total_bytes
+    assert (sent[0].phase, sent[-1].phase, sent[-1].done_bytes) == (Phase.COMPRESSING, Phase.PUSHING, size)
+    assert received[0] == Transfer(Phase.PULLING, registry.host, size, 0)
+    assert received[-1] == Transfer(Phase.UNPACKING, registry.host, size, size)

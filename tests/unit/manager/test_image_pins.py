@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any, cast
 
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
@@ -74,3 +75,11 @@ def test_what_was_built_is_pinned_with_its_kind_of_machine() -> None:
         each.platform.architecture = "arm64"
     assert found(built).pins == {"r.example/web:1": Pin("sha256:built", "arm64")}
     assert found(pulled).pins == {"r.example/web:1": Pin(INDEX)}
+
+
+def test_the_image_tagged_last_wins() -> None:
+    """Neither the creation time, the id, nor an old tag of the same image on another node changes that."""
+    rebuilt, copy, other = image("sha256:a"), image("sha256:a"), image("sha256:b", created=9)
+    rebuilt.tagged_at_unix_ms, copy.tagged_at_unix_ms, other.tagged_at_unix_ms = 30, 10, 20
+    for images in itertools.permutations((rebuilt, copy, other)):
+        assert found(*images).pins == {"r.example/web:1": Pin("sha256:a")}

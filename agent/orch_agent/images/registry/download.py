@@ -65,7 +65,7 @@ class Downloads:
         Args:
             client: where it is.
             wanted: what it is.
-            progress: told of each piece's bytes.
+            progress: receives the size of each piece; negative when bytes are discarded.
 
         Raises:
             RegistryError: it cannot be had. What there is of it stays for next time.
@@ -78,6 +78,7 @@ class Downloads:
             if digest != wanted.digest and goes_on:
                 # What was here may have been damaged, as by a loss of power; the registry is not blamed for that.
                 file.truncate(0)
+                progress(-wanted.size_bytes)
                 digest = self._complete(client, wanted, file, progress)
             if digest != wanted.digest:
                 path.unlink(missing_ok=True)
@@ -126,6 +127,7 @@ class Downloads:
                 answer, resumes = client.blob(wanted, have)
                 try:
                     if not resumes:
+                        progress(-have)
                         hashing, have = hashlib.sha256(), 0
                     file.seek(have)
                     _check_length(answer, wanted, have)

@@ -22,6 +22,7 @@ from orch_agent.images.registry.client import Document, RegistryClient
 from orch_agent.images.registry.credentials import Login
 from orch_agent.images.registry.download import Downloads, PullStopped
 from orch_agent.images.registry.manifests import Descriptor, Manifest
+from orch_agent.images.registry.meter import Meter, OnTransfer, Phase, Transfer
 from orch_agent.images.registry.pace import BUSY_WAIT_S, Patience
 from orch_agent.images.registry.settings import Settings, read_settings
 from orch_agent.images.store import ImageStore
@@ -64,11 +65,17 @@ def check_login(login: Login, settings: Settings | None = None) -> None:
 
 
 def pull(
-    store: ImageStore, name: str, progress: Progress, settings: Settings | None = None, login: Login | None = None
+    store: ImageStore,
+    name: str,
+    progress: Progress,
+    settings: Settings | None = None,
+    login: Login | None = None,
+    *,
+    on_transfer: OnTransfer | None = None,
 ) -> ImageInfo:
     """Fetch what a name means in its registry, as far as it is not here, and keep it under that name.
 
-    With `login` the registry is shown that, else what this node has for it.
+    With `login` the registry is shown that, else what this node has for it. `on_transfer` receives byte counts.
 
     Raises:
         InvalidReference: it is no name.
@@ -90,7 +97,9 @@ def pull(
             assert isinstance(manifest, Manifest)
             config_raw = client.document(manifest.config)
             downloads = Downloads(store.root / "downloads", stop)
-            layers = _Layers(wanted.name, store, client, downloads, stop=stop, progress=progress)
+            layers = _Layers(
+                wanted.name, store, client, downloads, stop=stop, progress=progress, on_transfer=on_transfer
+            )
             layers.bring(manifest, config_raw)
             info = store.register(
                 config_raw, references=names, manifest_raw=document.raw, indexes=[index.raw for index in indexes]
@@ -141,6 +150,7 @@ class _Layers:
         *,
         stop: threading.Event,
         progress: Progress,
+        on_transfer: OnTransfer | None,
     ) -> None:
         self._name = name
         self._store = store
@@ -148,6 +158,7 @@ class _Layers:
         self._downloads = downloads
         self._stop = stop
         self._progress = progress
+        self._on_transfer = on_transfer
 
     def bring(self, manifest: Manifest, config_raw: bytes) -> None:
         """Have all layers of an image in the store."""
@@ -170,6 +181,8 @@ class _Layers:
                 self._progress(f"{_short(layer)}: Already exists")
             else:
                 missing.append((layer, diff_id, chain_id))
+        total_bytes = sum(layer.size_bytes for layer, _, _ in missing)
+        meter = Meter(Transfer(Phase.PULLING, reference.parse(self._name).registry, total_bytes), self._on_transfer)
         under_way: list[Future[_Entered] | None] = []
         with ExitStack() as cleanup:
             cleanup.callback(_abandon, under_way)
@@ -180,10 +193,10 @@ class _Layers:
             for layer, _, chain_id in missing:
                 # The same archive twice is fetched twice, one after the other: the first removes its file.
                 first_of.setdefault(layer.digest, chain_id)
-                under_way.append(pool.submit(self._enter, layer) if first_of[layer.digest] == chain_id else None)
+                under_way.append(pool.submit(self._enter, layer, meter) if first_of[layer.digest] == chain_id else None)
             for place, (layer, diff_id, chain_id) in enumerate(missing):
                 fetching, under_way[place] = under_way[place], None
-                fetched, file = fetching.result() if fetching is not None else self._enter(layer)
+                fetched, file = fetching.result() if fetching is not None else self._enter(layer, meter)
                 with ExitStack() as leaving:
                     leaving.push(fetched.__exit__)
                     self._store.layers.unpack(
@@ -195,8 +208,8 @@ class _Layers:
                     )
                 self._progress(f"{_short(layer)}: Pull complete")
 
-    def _enter(self, layer: Descriptor) -> _Entered:
-        fetched = self._downloads.fetched(self._client, layer, lambda _bytes: None)
+    def _enter(self, layer: Descriptor, meter: Meter) -> _Entered:
+        fetched = self._downloads.fetched(self._client, layer, meter.add)
         file = fetched.__enter__()
         self._progress(f"{_short(layer)}: Download complete")
         return fetched, file

@@ -24,6 +24,7 @@ from orch_agent.images.registry.credentials import Login
 from orch_agent.images.registry.download import Downloads
 from orch_agent.images.registry.errors import RegistryError
 from orch_agent.images.registry.manifests import MANIFEST_TYPES, Descriptor, Manifest
+from orch_agent.images.registry.meter import Meter, MeteredReader, OnTransfer, Phase, Transfer
 from orch_agent.images.registry.pace import BUSY_WAIT_S, Patience
 from orch_agent.images.registry.pull import Progress
 from orch_agent.images.registry.settings import Settings, read_settings
@@ -37,7 +38,13 @@ _LEVEL = 6
 
 
 def push(
-    store: ImageStore, name: str, progress: Progress, settings: Settings | None = None, login: Login | None = None
+    store: ImageStore,
+    name: str,
+    progress: Progress,
+    settings: Settings | None = None,
+    login: Login | None = None,
+    *,
+    on_transfer: OnTransfer | None = None,
 ) -> ImageInfo:
     """Upload an image under its own name, as far as the registry has not got it; for `login` see `pull`.
 
@@ -57,7 +64,9 @@ def push(
     try:
         progress(f"The push refers to repository [{target.name}]")
         with store.ingesting():
-            raw, kind = _Pushing(target.registry, store, client, settings, progress).bring(image)
+            raw, kind = _Pushing(target.registry, store, client, settings, progress, on_transfer=on_transfer).bring(
+                image
+            )
         client.push_manifest(target.tag, raw, kind)
         progress(f"{target.tag}: digest: {digests.of_bytes(raw)} size: {len(raw)}")
     finally:
@@ -77,13 +86,21 @@ class _Packed:
 
 class _Pushing:
     def __init__(
-        self, registry: str, store: ImageStore, client: RegistryClient, settings: Settings, progress: Progress
+        self,
+        registry: str,
+        store: ImageStore,
+        client: RegistryClient,
+        settings: Settings,
+        progress: Progress,
+        *,
+        on_transfer: OnTransfer | None,
     ) -> None:
         self._registry = registry
         self._settings = settings
         self._store = store
         self._client = client
         self._progress = progress
+        self._on_transfer = on_transfer
 
     def bring(self, image: ImageInfo) -> tuple[bytes, str]:
         """Have all blobs of an image in the registry; returns the manifest to name, and its kind."""
@@ -124,14 +141,14 @@ class _Pushing:
         if layer is not None and layer.origin and (brought := self._from_origin(layer, short)) is not None:
             return brought
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
-            packed = self._pack(chain_id, file)
+            packed = self._pack(chain_id, file, self._meter(Phase.COMPRESSING, short, layer.size_bytes if layer else 0))
             if packed.diff_id != diff_id:
                 raise changed_layer(diff_id)
             described = Descriptor(packed.digest, packed.size_bytes, _LAYER_TYPE)
             if self._client.has_blob(packed.digest):
                 self._progress(f"{short}: Layer already exists")
             else:
-                self._client.push_blob(packed.digest, packed.file, packed.size_bytes)
+                self._upload(described, packed.file, short)
                 self._progress(f"{short}: Pushed")
         return described
 
@@ -150,7 +167,7 @@ class _Pushing:
         try:
             downloads = Downloads(self._store.root / "downloads", threading.Event())
             with downloads.fetched(source, described, lambda _bytes: None) as file:
-                self._client.push_blob(described.digest, file, described.size_bytes)
+                self._upload(described, file, short)
         except RegistryError as error:
             self._progress(f"{short}: cannot be had from {origin.name} any more ({error})")
             return None
@@ -159,7 +176,14 @@ class _Pushing:
         self._progress(f"{short}: Copied from {origin.name}")
         return described
 
-    def _pack(self, chain_id: str, file: BinaryIO) -> _Packed:
+    def _meter(self, phase: Phase, layer: str, total_bytes: int) -> Meter:
+        return Meter(Transfer(phase, self._registry, total_bytes, layer=layer), self._on_transfer)
+
+    def _upload(self, blob: Descriptor, file: BinaryIO, layer: str) -> None:
+        with MeteredReader(file, self._meter(Phase.PUSHING, layer, blob.size_bytes)) as reader:
+            self._client.push_blob(blob.digest, reader, blob.size_bytes)
+
+    def _pack(self, chain_id: str, file: BinaryIO, meter: Meter) -> _Packed:
         plain, squeezed = hashlib.sha256(), hashlib.sha256()
         squeeze = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
         size_bytes = 0
@@ -172,6 +196,7 @@ class _Pushing:
 
         def take(data: bytes) -> None:
             plain.update(data)
+            meter.add(len(data))
             view = memoryview(data)
             for start in range(0, len(view), CHUNK_BYTES):
                 write(squeeze.compress(view[start : start + CHUNK_BYTES]))

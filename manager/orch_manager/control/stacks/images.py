@@ -19,6 +19,8 @@ from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 
 #: How long a deploy waits for nodes to attach, as after a restart of the manager, or a change of leader.
 _ATTACH_WAIT_S: Final = 5.0
+#: How long it waits for them if every image was found. They may have newer ones, but they may also be dead.
+_NEWER_WAIT_S: Final = 1.0
 _POLL_S: Final = 0.02
 #: How long a node may take to ask a registry, and how many nodes are asked to, one after the other.
 _REGISTRY_WAIT_S: Final = 15.0
@@ -97,14 +99,15 @@ async def look_up(
     wanted = sorted(policies.keys() - kept.keys())
     if not wanted:
         return facts
-    until_s = asyncio.get_running_loop().time() + _ATTACH_WAIT_S
+    started_s = asyncio.get_running_loop().time()
     await _wait_for_nodes(calls, what)
     while True:
         # Those that are on their way to a new leader may have what the others lack.
         all_asked = not calls.awaited_nodes()
         found = await asyncio.gather(*(_find(calls, reference) for reference in wanted))
         missing = [reference for reference, images in zip(wanted, found, strict=True) if not images]
-        if not missing or all_asked or asyncio.get_running_loop().time() >= until_s:
+        waited_s = asyncio.get_running_loop().time() - started_s
+        if all_asked or waited_s >= (_ATTACH_WAIT_S if missing else _NEWER_WAIT_S):
             break
         await asyncio.sleep(_POLL_S)
     if never := [reference for reference in missing if policies[reference] == "never"]:
@@ -126,14 +129,18 @@ async def look_up(
     for reference, images in zip(wanted, found, strict=True):
         if reference in asked:
             continue
-        pins = {_pin(reference, image): image for image in images}
-        # Of one image, a name in a registry says more than its id: machines of other kinds find their own by it.
-        newest = max(pins, key=lambda pin: (pins[pin].created_at_unix_ms, pins[pin].id, "@" in pin))
-        facts.pins[reference] = Pin(newest, "" if "@" in newest else pins[newest].platform.architecture)
-        if len({image.id for image in pins.values()}) > 1:
+        # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
+        latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
+        # A registry digest is preferred to the id, because it also works on other platforms.
+        pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)
+        facts.pins[reference] = Pin(pin, "" if "@" in pin else latest.platform.architecture)
+        if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
             facts.warnings.append(
-                f"image {reference} differs between nodes: the newest one, {pins[newest].id[:19]}, is used"
+                f"image {reference} differs between nodes: using {latest.id[:19]} from {latest.node_hostname}, "
+                "which was built, pulled or tagged last"
             )
+    if not all_asked and len(asked) < len(wanted):
+        facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
 
 

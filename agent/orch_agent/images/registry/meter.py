@@ -1,0 +1,84 @@
+"""Counts the bytes of a pull or push and reports them at a limited rate."""
+
+import enum
+import io
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import BinaryIO
+
+from orch_proto import defaults
+
+
+class Phase(enum.StrEnum):
+    """What a transfer is doing. The values are the names in `ImageTransfer.Phase`."""
+
+    PULLING = "PHASE_PULLING"
+    UNPACKING = "PHASE_UNPACKING"
+    COMPRESSING = "PHASE_COMPRESSING"
+    PUSHING = "PHASE_PUSHING"
+
+
+@dataclass(frozen=True, slots=True)
+class Transfer:
+    """The fields of an `ImageTransfer` message, for worker processes, which do not load protobuf."""
+
+    phase: Phase
+    peer: str
+    total_bytes: int
+    done_bytes: int = 0
+    layer: str = ""
+
+
+OnTransfer = Callable[[Transfer], None]
+
+
+class Meter:
+    """A thread-safe byte counter. It always reports the first and the last count.
+
+    Args:
+        transfer: the initial state.
+        report: receives the progress; None discards it.
+    """
+
+    def __init__(self, transfer: Transfer, report: OnTransfer | None) -> None:
+        self._transfer = transfer
+        self._report = report
+        self._done_bytes = 0
+        self._reported_bytes = -1
+        self._due_s = 0.0
+        self._lock = threading.Lock()
+
+    def add(self, count: int) -> None:
+        """Counts transferred bytes. A negative count takes back bytes that must be transferred again."""
+        with self._lock:
+            self._done_bytes += count
+            done_bytes = min(self._done_bytes, self._transfer.total_bytes)
+            is_complete = done_bytes == self._transfer.total_bytes
+            is_due = is_complete or time.monotonic() >= self._due_s
+            if self._report is None or done_bytes == self._reported_bytes or not is_due:
+                return
+            self._reported_bytes = done_bytes
+            self._due_s = time.monotonic() + defaults.TRANSFER_PROGRESS_MS / 1000
+            self._report(replace(self._transfer, done_bytes=done_bytes))
+            if is_complete and self._transfer.phase is Phase.PULLING:
+                self._report(replace(self._transfer, done_bytes=done_bytes, phase=Phase.UNPACKING))
+
+
+class MeteredReader(io.BufferedReader):
+    """Reads an open file and counts the bytes read. Closing it leaves the file open."""
+
+    def __init__(self, file: BinaryIO, meter: Meter) -> None:
+        file.flush()
+        super().__init__(io.FileIO(file.fileno(), closefd=False))
+        self._meter = meter
+        self._position = 0
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        """Reads from the file. The count follows the position, so a repeated upload starts at zero again."""
+        data = super().read(size)
+        position = self.tell()
+        self._meter.add(position - self._position)
+        self._position = position
+        return data

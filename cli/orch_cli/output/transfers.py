@@ -1,0 +1,83 @@
+"""Shows the progress of image transfers."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from typing import Final, TextIO
+
+from orch_cli.output.listing import cut
+from orch_cli.output.units import format_elapsed
+from orch_proto.node_pb2 import ImageTransfer
+
+#: Seconds between lines with new byte counts when the output is not a terminal.
+LOG_INTERVAL_S: Final = 2.0
+_UNITS: Final = ((10**9, "GB"), (10**6, "MB"), (10**3, "kB"))
+
+
+def phase_name(transfer: ImageTransfer) -> str:
+    """Returns a verb such as ``pulling``, also for a phase that only a newer node knows."""
+    if not transfer.phase or transfer.phase not in ImageTransfer.Phase.values():
+        return "transferring"
+    return ImageTransfer.Phase.Name(transfer.phase).removeprefix("PHASE_").lower()
+
+
+def describe_transfer(transfer: ImageTransfer) -> str:
+    """Returns a text such as ``pulling image from node-1, 120 of 416 MB``."""
+    text = f"{phase_name(transfer)} {f'layer {transfer.layer}' if transfer.layer else 'image'}"
+    if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
+        text += f" {'to' if transfer.phase == ImageTransfer.PHASE_PUSHING else 'from'} {transfer.peer}"
+    if not transfer.total_bytes:
+        return text
+    scale, unit = next((pair for pair in _UNITS if transfer.total_bytes >= 10 * pair[0]), (1, "B"))
+    done = "" if transfer.phase == ImageTransfer.PHASE_UNPACKING else f"{transfer.done_bytes // scale} of "
+    return f"{text}, {done}{transfer.total_bytes // scale} {unit}"
+
+
+class TransferDisplay:
+    """Prints messages and byte counts. A terminal has one redrawn line per node, a log a line every few seconds.
+
+    Args:
+        stream: where to write.
+        quiet: write nothing.
+    """
+
+    def __init__(self, stream: TextIO, *, quiet: bool = False) -> None:
+        self._stream = stream
+        self._quiet = quiet
+        self._started_s = time.monotonic()
+        self._lines: dict[str, str] = {}
+        self._drawn = 0
+        self._logged: dict[str, tuple[object, float]] = {}
+
+    def message(self, text: str) -> None:
+        """Prints a line that stays."""
+        self._write(text.rstrip("\n") + "\n")
+
+    def update(self, transfer: ImageTransfer, node: str = "") -> None:
+        """Shows new figures. ``node`` distinguishes concurrent transfers."""
+        now_s = time.monotonic()
+        line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(now_s - self._started_s)})"
+        if self._stream.isatty():
+            self._lines[node] = line
+            self._write("")
+            return
+        step = (transfer.phase, transfer.layer, transfer.done_bytes == transfer.total_bytes)
+        last_step, logged_s = self._logged.get(node, (None, 0.0))
+        if step != last_step or now_s - logged_s >= LOG_INTERVAL_S:
+            self._logged[node] = step, now_s
+            self.message(line)
+
+    def finish(self, node: str = "") -> None:
+        """Removes the line of a transfer that has ended."""
+        if self._lines.pop(node, None):
+            self._write("")
+
+    def _write(self, text: str) -> None:
+        if self._quiet:
+            return
+        width = max(shutil.get_terminal_size().columns - 1, 20)
+        erase = f"\x1b[{self._drawn}A\x1b[J" if self._drawn else ""
+        self._stream.write(erase + text + "".join(f"{cut(line, width)}\n" for line in self._lines.values()))
+        self._stream.flush()
+        self._drawn = len(self._lines)
