@@ -13,7 +13,7 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -152,30 +152,6 @@ def check_socket(path: Path, who: str, todo: str) -> None:
         probe.close()
 
 
-def first_reachable(endpoints: Sequence[str], name: str) -> str:
-    """The first manager of a context that takes a connection.
-
-    Raises:
-        CliError: none does.
-    """
-    from orch_rpc.addresses import parse_address
-
-    reasons = []
-    for endpoint in endpoints:
-        address = parse_address(endpoint)
-        try:
-            socket.create_connection((address.host, address.port), timeout=_CONNECT_TIMEOUT_S).close()
-        except OSError as error:
-            reasons.append(f"{address}: {error.strerror or error}")
-        else:
-            return str(address)
-    raise CliError(
-        f"cannot reach a manager of the context {name!r}",
-        "; ".join(reasons),
-        "check the network and the firewall; orch context inspect shows the addresses",
-    )
-
-
 _MANAGER_TODO: Final = (
     "is orchd running, and this node a manager? `orch cluster init` makes a cluster, `orch playground up` one to try; "
     "--host or ORCH_HOST point elsewhere"
@@ -183,24 +159,37 @@ _MANAGER_TODO: Final = (
 
 
 @asynccontextmanager
-async def _manager_channel(host: str) -> AsyncIterator[grpc.aio.Channel]:
+async def _manager_channel(host: str) -> AsyncIterator[Any]:
+    """A `FailoverChannel` to the local socket, or to all managers of a context."""
     target = find_target(host)
     if target.socket is not None:
         check_socket(target.socket, "the manager", _MANAGER_TODO)
+    channels = _open_channels(target)  # first: orch_rpc restricts grpc to TLS 1.3 when it is imported
+    from orch_cli.failover import FailoverChannel
+    from orch_cli.stale import wants_stale
+
+    try:
+        failover = FailoverChannel(channels, stale=wants_stale())
+        await failover.select()  # if no manager answers, the first call reports the reason
+        yield failover
+    finally:
+        for channel in channels.values():
+            await channel.close(None)
+
+
+def _open_channels(target: Target) -> dict[str, grpc.aio.Channel]:
+    if target.socket is not None:
         from orch_rpc.channels import unix_channel
 
-        async with unix_channel(target.socket) as channel:
-            yield channel
-        return
+        return {str(target.socket): unix_channel(target.socket)}
     context = target.context
     assert context is not None, "a target is one or the other"
+    from orch_rpc.addresses import parse_address
     from orch_rpc.identity import Identity
     from orch_rpc.tls import manager_channel
 
     identity = Identity(context.certificate.encode(), context.key.encode(), context.roots.encode())
-    identity.check_valid()
-    async with manager_channel(first_reachable(context.endpoints, context.name), identity) as channel:
-        yield channel
+    return {endpoint: manager_channel(parse_address(endpoint), identity) for endpoint in context.endpoints}
 
 
 @asynccontextmanager

@@ -11,6 +11,11 @@ if TYPE_CHECKING:
 
 _OF_DISKS: Final = ("disk_usage", "image_remove", "volume_remove")
 
+#: The calls that change nothing on a node.
+READ_ONLY_CALLS: Final = frozenset(
+    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
+)
+
 
 def timeout_s(call: NodeCall) -> float:
     """The time for one node's answer."""

@@ -17,6 +17,7 @@ from enum import Flag, auto
 from typing import Any, Final
 
 from orch_proto import control_pb2 as control
+from orch_proto.node_questions import READ_ONLY_CALLS
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.callers import Caller, CallerKind, UserRole
 
@@ -76,9 +77,6 @@ class Rule:
 # ---- what a request is about -----------------------------------------------------------------------
 
 _DEPLOYED: Final = frozenset({"service", "network", "secret", "config", "volume", "stack"})
-_QUESTIONS: Final = frozenset(
-    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
-)
 
 
 def _kind_word(kind: ObjectKind.ValueType) -> str:
@@ -142,8 +140,10 @@ _CONTROL: Final[Mapping[str, Rule]] = {
     "CallNodes": _write(
         Callers.READERS,
         _tell_call,
-        narrow=lambda request: Callers.READERS if request.call.WhichOneof("call") in _QUESTIONS else Callers.DEPLOYERS,
-        is_write=lambda request: request.call.WhichOneof("call") not in _QUESTIONS,
+        narrow=lambda request: (
+            Callers.READERS if request.call.WhichOneof("call") in READ_ONLY_CALLS else Callers.DEPLOYERS
+        ),
+        is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
     ),
     "Logs": _read(),
     "Exec": _write(Callers.DEPLOYERS),

@@ -59,3 +59,8 @@ def explain_connection(details: str) -> tuple[str, str] | None:
     if "failed to connect to all addresses" not in details or not ("ipv4:" in details or "ipv6:" in details):
         return None
     return next((told for words, told in _REASONS if words in details), None)
+
+
+def never_connected(details: str) -> bool:
+    """Whether a call failed before it had a connection, by the messages of gRPC's client_channel and pick_first."""
+    return details.startswith(("failed to connect to all addresses", "connections to all backends failing"))

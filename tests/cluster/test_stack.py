@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 
@@ -460,3 +461,15 @@ services:
     again = clean.orch("service", "rollback", "sick_web", ok=False)
     assert (again.status, "rolled back already" in again.stderr) == (1, True)
     assert clean.orch("service", "scale", "sick_web=2").status == 0, "the rollback is history"
+
+
+def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
+    """The deploy says so, and refuses to duplicate a stack that runs under the name of the folder."""
+    path = clean.file("services: {web: {image: 'test:1', deploy: {replicas: 0}}}", "shop.yml")
+    folder = Path(path).parent.name
+    clean.orch("deploy", "--detach", "--stack", folder, path)
+    assert f"--stack {folder} to update it" in clean.orch("deploy", path, ok=False).stderr
+    assert "shop_web" not in clean.services()
+    clean.orch("stack", "rm", folder)
+    assert "Deploying stack shop (from the file name)" in clean.orch("deploy", "--detach", path).stdout
+    assert "Removing service shop_web" in clean.orch("stack", "rm", "shop").stdout

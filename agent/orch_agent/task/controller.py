@@ -299,6 +299,9 @@ class TaskController:
             await self._unless_unwanted(self._after_start())
         if self.prepared.health is None and not self._unwanted():
             self._running("started")
+        elif self.status.state == types.TASK_STATE_STARTING and not self._unwanted():
+            self.status.message = "starting: waiting for the health check to pass"
+            self._report()
         probing = asyncio.get_running_loop().create_task(self._probe_health())
         wanted = asyncio.get_running_loop().create_task(self._until_unwanted())
         limiting = asyncio.get_running_loop().create_task(self._keep_limits())

@@ -83,7 +83,7 @@ async def _run_ca(arguments: argparse.Namespace) -> int:
 async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, quiet: bool) -> RootStatusResponse:
     """Tells each step until the rotation has ended. A node that is down holds it up; that is told as well."""
     from orch_cli.commands.common import CALL_TIMEOUT_S, note
-    from orch_cli.connection import calling
+    from orch_cli.reconnect import retrying
     from orch_proto.ca_pb2 import ROOT_PHASE_STEADY, RootStatusRequest
 
     told = ""
@@ -93,8 +93,8 @@ async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, q
             note(line)
         told = line
         await asyncio.sleep(_POLL_S)
-        with calling("follow the rotation, which goes on by itself (orch cluster ca --status)"):
-            status = await stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S)
+        doing = "follow the rotation, which goes on by itself (orch cluster ca --status)"
+        status = await retrying(lambda: stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S), doing)
     if not quiet:
         note("the root was changed; users need new certificates (orch cluster user add), and tokens are new")
     return status

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.stack_files import add_file_options, read_files
 from orch_cli.compose.loader import LoadedStack, load_stack
+from orch_cli.compose.stack_name import NameSource
 from orch_cli.compose.units import parse_duration_ms
 from orch_cli.errors import (
     EXIT_NOT_IN_TIME,
@@ -135,6 +136,11 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
+        from orch_cli.deploy.naming import check_folder_stack
+
+        await check_folder_stack(stub, stack)
+        if stack.name_source is not NameSource.COMMAND_LINE and not arguments.quiet:
+            print(f"Deploying stack {stack.spec.name} (from {stack.name_source})", flush=True)
         if stack.builds:
             from orch_cli.deploy.build import build_images
 
@@ -178,14 +184,18 @@ async def _apply(stub: ControlAsyncStub, request: ApplyStackRequest, deadline: f
     from orch_rpc.errors import OutcomeUnknown, Unavailable
 
     pause_s = 0.05
+    reported = False
     give_up = min(deadline, time.monotonic() + APPLY_TIMEOUT_S)
     while True:
         try:
             with calling(f"deploy the stack {request.spec.name}"):
                 return await stub.ApplyStack(request, timeout=APPLY_TIMEOUT_S, wait_for_ready=False)
-        except (OutcomeUnknown, Unavailable):
+        except (OutcomeUnknown, Unavailable) as error:
             if time.monotonic() + pause_s >= give_up:
                 raise
+            if not reported:
+                reported = True
+                print(f"orch: {error.what}: {error.why}; retrying", file=sys.stderr)
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, 1.0)
 
@@ -366,9 +376,11 @@ async def run_plan(arguments: argparse.Namespace) -> int:
     try:
         stack = _load(arguments)
         async with control(arguments.host) as stub:
+            from orch_cli.deploy.naming import check_folder_stack
             from orch_rpc.errors import OrchError
 
             try:
+                await check_folder_stack(stub, stack)
                 request = await _plan_request(stub, stack, arguments)
                 with calling(f"plan the stack {stack.spec.name}"):
                     answer = await stub.PlanStack(request, timeout=APPLY_TIMEOUT_S)

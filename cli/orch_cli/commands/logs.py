@@ -82,6 +82,7 @@ async def run(arguments: argparse.Namespace) -> int:
     tail = parse_tail(arguments.tail)
     since, until = parse_time_ms(arguments.since, now_ms), parse_time_ms(arguments.until, now_ms)
     from orch_cli.connection import calling, control
+    from orch_cli.reconnect import read_logs
     from orch_proto.control_pb2 import LogsRequest
     from orch_proto.node_pb2 import LogsOptions
 
@@ -96,7 +97,7 @@ async def run(arguments: argparse.Namespace) -> int:
     try:
         async with control(arguments.host) as stub:
             with calling("read the logs"):
-                async for answer in stub.Logs(request):
+                async for answer in read_logs(stub, request):
                     for line in answer.lines:
                         (out if line.stream == "stdout" else err).write(line)
                     sys.stdout.flush()

@@ -45,7 +45,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         dest="stack",
         default="",
         metavar="NAME",
-        help="the stack's name (else the file's, else the folder's)",
+        help="the stack's name; default: `name:` in the file, else shop for shop.yml, or the folder for stack.yml",
     )
     parser.add_argument(
         "--env-file",

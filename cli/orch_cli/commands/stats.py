@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import sys
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
@@ -47,11 +48,12 @@ async def _run(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
+        from orch_cli.reconnect import retrying
+
         before: dict[str, TaskStats] = await _read(stub)
         while True:
             await asyncio.sleep(_INTERVAL_S)
-            now = await _read(stub)
-            rows = await _rows(stub, arguments, before, now)
+            now, rows = await retrying(partial(_sample, stub, arguments, before), "read the resource usage of tasks")
             if sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table":
                 sys.stdout.write(_CLEAR)
             print_listing(STATS, rows, arguments)
@@ -59,6 +61,13 @@ async def _run(arguments: argparse.Namespace) -> int:
             if arguments.no_stream:
                 return EXIT_OK
             before = now
+
+
+async def _sample(
+    stub: ControlAsyncStub, arguments: argparse.Namespace, before: Mapping[str, TaskStats]
+) -> tuple[dict[str, TaskStats], list[dict[str, str]]]:
+    now = await _read(stub)
+    return now, await _rows(stub, arguments, before, now)
 
 
 async def _read(stub: ControlAsyncStub) -> dict[str, TaskStats]:

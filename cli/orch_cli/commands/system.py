@@ -59,7 +59,7 @@ def _configure_events(parser: argparse.ArgumentParser) -> None:
 async def _run_events(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.common import kind_word, parse_filters
     from orch_cli.commands.logs import parse_time_ms
-    from orch_cli.connection import calling, control
+    from orch_cli.connection import control
     from orch_cli.output.objects import to_json
     from orch_cli.output.units import format_time
     from orch_proto.control_pb2 import EventsRequest
@@ -67,14 +67,17 @@ async def _run_events(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
     async with control(arguments.host) as stub:
-        with calling("follow the events"):
-            async for event in stub.Events(EventsRequest(since_unix_ms=since, filters=filters)):
-                if arguments.format == "json":
-                    print(json.dumps(to_json(event), ensure_ascii=False), flush=True)
-                else:
-                    reason = f": {event.reason}" if event.reason else ""
-                    stamp = format_time(event.timestamp_unix_ms)
-                    print(f"{stamp} {kind_word(event.kind)} {event.object_name} {event.action}{reason}", flush=True)
+        from orch_cli.reconnect import resuming
+
+        request = EventsRequest(since_unix_ms=since, filters=filters)
+        gap = "events that occurred while contact was lost are not shown"
+        async for event in resuming(stub, lambda: stub.Events(request), "follow the events", gap_warning=gap):
+            if arguments.format == "json":
+                print(json.dumps(to_json(event), ensure_ascii=False), flush=True)
+            else:
+                reason = f": {event.reason}" if event.reason else ""
+                stamp = format_time(event.timestamp_unix_ms)
+                print(f"{stamp} {kind_word(event.kind)} {event.object_name} {event.action}{reason}", flush=True)
     return EXIT_OK
 
 

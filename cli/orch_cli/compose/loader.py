@@ -12,7 +12,13 @@ from orch_cli.compose.nodes import MapNode, Mark, Node, is_null
 from orch_cli.compose.relations import read_relations
 from orch_cli.compose.report import ComposeError, Problem, Report, nearest
 from orch_cli.compose.sources import SourceFile, SourceReader
-from orch_cli.compose.stack_name import folder_stack_name, stack_name_problem
+from orch_cli.compose.stack_name import (
+    NameSource,
+    file_stack_name,
+    folder_stack_name,
+    normalize_stack_name,
+    stack_name_problem,
+)
 from orch_cli.compose.view import View
 
 if TYPE_CHECKING:
@@ -32,6 +38,7 @@ class Model:
     folder: str
     variables: Mapping[str, str]
     warnings: tuple[Problem, ...]
+    name_source: NameSource
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +49,8 @@ class LoadedStack:
     builds: tuple[Build, ...]
     warnings: tuple[Problem, ...]
     source: str
+    name_source: NameSource
+    folder: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +60,7 @@ class Options:
     Args:
         folder: relative paths start here: the folder of the first file.
         environment: the client's variables.
-        stack: the name from the command line; empty: from the file, else the folder's.
+        stack: the name from the command line; empty: see `NameSource`.
         profiles: active profiles; ``*`` means all.
         env_files: texts of ``--env-file``, in order; with none, ``.env`` in the folder is read when it is there.
     """
@@ -82,11 +91,11 @@ def load_model(files: Sequence[SourceFile], options: Options, read_file: ReadFil
     report.raise_if_problems()
     if not raw:
         raise ComposeError([Problem(None, "", "no stack file is given", "", "name one, or give it with -c")])
-    name = _stack_name(raw, options, variables, report)
+    name, name_source = _stack_name(raw, files[0].name, options, variables, report)
     variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
     merged = _active_services(reader.combine(raw, options.folder, variables), options.profiles, report)
     report.raise_if_problems()
-    return Model(name, merged, options.folder, variables, tuple(report.warnings))
+    return Model(name, merged, options.folder, variables, tuple(report.warnings), name_source)
 
 
 def load_stack(files: Sequence[SourceFile], options: Options, read_file: ReadFile = read_from_disk) -> LoadedStack:
@@ -145,7 +154,7 @@ def build_stack(
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
     _check_names(spec, report)
     report.raise_if_problems()
-    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source)
+    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.folder)
 
 
 def _check_names(spec: StackSpec, report: Report) -> None:
@@ -167,23 +176,29 @@ def _check_names(spec: StackSpec, report: Report) -> None:
                 report.error(None, f"{kind}s", f"two of them have the name {name!r}", "", "give one another name:")
 
 
-def _stack_name(roots: list[MapNode], options: Options, variables: Mapping[str, str], report: Report) -> str:
+def _stack_name(
+    roots: list[MapNode], first_file: str, options: Options, variables: Mapping[str, str], report: Report
+) -> tuple[str, NameSource]:
     mark: Mark | None = None
-    name, where = options.stack, "--stack"
-    if not name:
-        for root in roots:
-            node = root.entries.get("name")
-            if node is not None and not is_null(node):
-                replaced = interpolate(node, variables, "name", Report(), set())
-                name, mark, where = getattr(replaced, "text", ""), root.mark_of("name"), "name"
-    if not name:
-        name, where = variables.get("COMPOSE_PROJECT_NAME", ""), "COMPOSE_PROJECT_NAME"
-    if not name:
-        name, where = folder_stack_name(options.folder), "the folder's name"
-    problem = stack_name_problem(name)
-    if problem:
+    written = ""
+    for root in roots:
+        node = root.entries.get("name")
+        if node is not None and not is_null(node):
+            replaced = interpolate(node, variables, "name", Report(), set())
+            written, mark = getattr(replaced, "text", ""), root.mark_of("name")
+    candidates = {
+        NameSource.COMMAND_LINE: options.stack,
+        NameSource.KEY: normalize_stack_name(written) or written,
+        NameSource.VARIABLE: variables.get("COMPOSE_PROJECT_NAME", ""),
+        NameSource.FILE: file_stack_name(first_file),
+        NameSource.FOLDER: folder_stack_name(options.folder),
+    }
+    source = next((source for source in NameSource if candidates[source]), NameSource.FOLDER)
+    name = candidates[source]
+    if problem := stack_name_problem(name):
+        mark, where = (mark, "name") if source is NameSource.KEY else (None, source.value)
         report.error(mark, where, f"{name!r} cannot name a stack", problem, "give a name with --stack NAME")
-    return name
+    return name, source
 
 
 def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+import enum
 import os
 import re
 
 from orch_proto import defaults
 
 _STACK_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
+#: File names that say nothing about the stack, up to the first dot.
+_GENERIC_FILES = frozenset({"stack", "docker-stack", "compose", "docker-compose"})
+
+
+class NameSource(enum.StrEnum):
+    """Where the name of a stack comes from, in order of precedence."""
+
+    COMMAND_LINE = "the command line"
+    KEY = "`name:` in the file"
+    VARIABLE = "COMPOSE_PROJECT_NAME"
+    FILE = "the file name"
+    FOLDER = "the folder name"
 
 
 def stack_name_problem(name: str) -> str:
@@ -19,7 +32,19 @@ def stack_name_problem(name: str) -> str:
     return ""
 
 
+def normalize_stack_name(text: str) -> str:
+    """Converts to lower case and drops invalid characters, as Docker Compose does with project names."""
+    return re.sub(r"[^a-z0-9_-]", "", text.lower()).lstrip("_-")
+
+
 def folder_stack_name(folder: str) -> str:
-    """The name of a stack that has none: the folder's, in small letters without what a name cannot hold."""
-    base = os.path.basename(os.path.abspath(folder)).lower()
-    return re.sub(r"[^a-z0-9_-]", "", base).lstrip("_-")[: defaults.STACK_NAME_LENGTH]
+    """The stack name that a folder implies."""
+    return normalize_stack_name(os.path.basename(os.path.abspath(folder)))[: defaults.STACK_NAME_LENGTH]
+
+
+def file_stack_name(path: str) -> str:
+    """The stack name that a file implies: ``shop`` for ``shop.yml``. Empty for generic names and for pipes."""
+    stem, extension = os.path.splitext(os.path.basename(path).lower())
+    if extension not in (".yml", ".yaml", ".json") or stem.partition(".")[0] in _GENERIC_FILES:
+        return ""
+    return normalize_stack_name(stem.replace(".", "-"))[: defaults.STACK_NAME_LENGTH]

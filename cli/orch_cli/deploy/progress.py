@@ -4,23 +4,36 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Protocol, TextIO
 
 from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.pulls import TaskTransfer
 from orch_cli.output.listing import cut
+from orch_cli.output.transfers import LOG_INTERVAL_S, describe_transfer, phase_name
 from orch_cli.output.units import format_elapsed
 
 STYLES: Final = ("auto", "tty", "plain", "json", "quiet")
 _BAR: Final = 12
+#: A log repeats an unchanged wait after this many seconds.
+_REPEAT_S: Final = 10.0
+#: The image download that each service waits for, by service name.
+Transfers = Mapping[str, TaskTransfer]
+_NO_TRANSFERS: Final[Transfers] = {}
 
 
 class Progress(Protocol):
     """Takes the state of all services each time it changed."""
 
-    def update(self, services: Sequence[ServiceProgress], elapsed_s: float) -> None:
+    def update(
+        self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
+    ) -> None:
         """Shows a new state."""
+
+    def notify(self, text: str) -> None:
+        """Reports that contact was lost or restored. The figures shown so far are no longer current."""
 
     def close(self) -> None:
         """Leaves the terminal in order."""
@@ -40,15 +53,23 @@ def make_progress(style: str, stack: str, stream: TextIO) -> Progress:
 class QuietProgress:
     """Shows nothing."""
 
-    def update(self, services: Sequence[ServiceProgress], elapsed_s: float) -> None:
+    def update(
+        self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
+    ) -> None:
         """Nothing."""
+
+    def notify(self, text: str) -> None:
+        """Prints the message: like a warning, it is not progress."""
+        print(f"orch: {text}", file=sys.stderr)
 
     def close(self) -> None:
         """Nothing."""
 
 
-def _word(service: ServiceProgress) -> str:
+def _word(service: ServiceProgress, transfers: Transfers) -> str:
     """What a service is doing, in a word or the reason."""
+    if pull := transfers.get(service.name):
+        return f"{pull.node}: {describe_transfer(pull.transfer)}"
     if service.completed is not None and service.wanted:
         return service.reason or (f"{service.running} running" if service.running else service.state)
     if service.verdict is Verdict.CONVERGED:
@@ -63,13 +84,19 @@ class PlainProgress:
         self._prefix = f"{stack}_"
         self._stream = stream
         self._shown: dict[str, tuple[int, int, int, str]] = {}
+        self._shown_at_s: dict[str, float] = {}
 
-    def update(self, services: Sequence[ServiceProgress], elapsed_s: float) -> None:
+    def update(
+        self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
+    ) -> None:
         """Prints the services that changed."""
         for service in services:
-            word = _word(service)
-            state = (service.achieved, service.wanted, service.restarts, word)
-            if self._shown.get(service.name) != state:
+            word = _word(service, transfers)
+            pull = transfers.get(service.name)
+            state = (service.achieved, service.wanted, service.restarts, phase_name(pull.transfer) if pull else word)
+            is_due = elapsed_s - self._shown_at_s.get(service.name, 0.0) >= (LOG_INTERVAL_S if pull else _REPEAT_S)
+            if self._shown.get(service.name) != state or (is_due and service.verdict is not Verdict.CONVERGED):
+                self._shown_at_s[service.name] = elapsed_s
                 self._shown[service.name] = state
                 stamp = time.strftime("%H:%M:%S")
                 name = service.name.removeprefix(self._prefix)
@@ -78,6 +105,11 @@ class PlainProgress:
                 restarts = f", restarted {service.restarts} times" if service.restarts else ""
                 line += "" if word == goal else f", {word}"
                 print(f"{line}{restarts} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
+
+    def notify(self, text: str) -> None:
+        """Prints the message. The next update prints all services again."""
+        print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
+        self._shown.clear()
 
     def close(self) -> None:
         """Nothing."""
@@ -89,14 +121,17 @@ class JsonProgress:
     def __init__(self, stack: str, stream: TextIO) -> None:
         self._stack = stack
         self._stream = stream
-        self._shown: dict[str, ServiceProgress] = {}
+        self._shown: dict[str, tuple[ServiceProgress, TaskTransfer | None]] = {}
 
-    def update(self, services: Sequence[ServiceProgress], elapsed_s: float) -> None:
+    def update(
+        self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
+    ) -> None:
         """Prints the services that changed."""
         for service in services:
-            if self._shown.get(service.name) != service:
-                self._shown[service.name] = service
-                record = {
+            pull = transfers.get(service.name)
+            if self._shown.get(service.name) != (service, pull):
+                self._shown[service.name] = service, pull
+                record: dict[str, object] = {
                     "stack": self._stack,
                     "service": service.name,
                     "running": service.running,
@@ -108,7 +143,20 @@ class JsonProgress:
                 }
                 if service.completed is not None:
                     record["completed"] = service.completed
+                if pull is not None:
+                    record["transfer"] = {
+                        "node": pull.node,
+                        "phase": phase_name(pull.transfer),
+                        "peer": pull.transfer.peer,
+                        "done_bytes": pull.transfer.done_bytes,
+                        "total_bytes": pull.transfer.total_bytes,
+                    }
                 print(json.dumps(record, ensure_ascii=False), file=self._stream, flush=True)
+
+    def notify(self, text: str) -> None:
+        """Prints the message. The next update prints all services again."""
+        print(json.dumps({"stack": self._stack, "notice": text}), file=self._stream, flush=True)
+        self._shown.clear()
 
     def close(self) -> None:
         """Nothing."""
@@ -122,7 +170,9 @@ class TerminalProgress:
         self._stream = stream
         self._lines = 0
 
-    def update(self, services: Sequence[ServiceProgress], elapsed_s: float) -> None:
+    def update(
+        self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
+    ) -> None:
         """Draws all services; more than fit the screen are counted in the last line."""
         size = shutil.get_terminal_size()
         shown = (
@@ -132,18 +182,19 @@ class TerminalProgress:
         )
         shown = shown[: max(size.lines - 2, 1)]
         width = max((len(service.name.removeprefix(self._prefix)) for service in shown), default=0)
-        lines = [self._line(service, width) for service in shown]
+        lines = [self._line(service, width, transfers) for service in shown]
         if len(shown) < len(services):
             lines.append(f"… and {len(services) - len(shown)} more services")
         if lines:
-            lines[-1] += f"  {format_elapsed(elapsed_s)}"
+            clock = f"  {format_elapsed(elapsed_s)}"
+            lines[-1] = cut(lines[-1], max(size.columns - 1, 20) - len(clock)) + clock
         up = f"\x1b[{self._lines}A" if self._lines else ""
         text = "".join(f"\x1b[2K{cut(line, max(size.columns - 1, 20))}\n" for line in lines)
         self._stream.write(f"{up}{text}\x1b[J")
         self._stream.flush()
         self._lines = len(lines)
 
-    def _line(self, service: ServiceProgress, width: int) -> str:
+    def _line(self, service: ServiceProgress, width: int, transfers: Transfers) -> str:
         filled = _BAR if not service.wanted else min(_BAR, service.achieved * _BAR // service.wanted)
         mark = (
             "✔"
@@ -152,9 +203,16 @@ class TerminalProgress:
             if service.verdict in (Verdict.PAUSED, Verdict.ROLLED_BACK)
             else "·"
         )
-        bar = "█" * filled + "░" * (_BAR - filled)
+        # The figures of a download need the room of the bar.
+        bar = "" if service.name in transfers else "█" * filled + "░" * (_BAR - filled) + "  "
         name = service.name.removeprefix(self._prefix)
-        return f"{mark} {name:<{width}}  {bar}  {service.achieved}/{service.wanted}  {_word(service)}"
+        return f"{mark} {name:<{width}}  {bar}{service.achieved}/{service.wanted}  {_word(service, transfers)}"
+
+    def notify(self, text: str) -> None:
+        """Replaces the figures with the message."""
+        erase = f"\x1b[{self._lines}A\x1b[J" if self._lines else ""
+        print(f"{erase}{text}", file=self._stream, flush=True)
+        self._lines = 0
 
     def close(self) -> None:
         """The lines stay as they were drawn last."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Final
 from orch_cli.deploy.convergence import ServiceProgress, Verdict
 from orch_cli.deploy.monitor import TaskMonitor
 from orch_cli.deploy.progress import Progress
-from orch_cli.deploy.watch import StackState, follow
+from orch_cli.deploy.pulls import PullTracker
+from orch_cli.deploy.watch import StackState, follow, read_current
 from orch_cli.errors import EXIT_ERROR, EXIT_NOT_IN_TIME, EXIT_OK, EXIT_ROLLED_BACK, EXIT_UNPLACEABLE
 from orch_proto.types_pb2 import (
     UPDATE_STATE_COMPLETED,
@@ -84,6 +85,8 @@ async def wait_converged(
         started: ``time.monotonic()`` at which the deploy began.
     """
     state = StackState(name)
+    state.notify = progress.notify
+    pulls = PullTracker(stub, state)
     interrupted = asyncio.Event()
     loop = asyncio.get_running_loop()
     with suppress(NotImplementedError, RuntimeError):
@@ -94,11 +97,12 @@ async def wait_converged(
             state,
             filters,
             names=names,
-            progress=progress,
+            show=lambda services: progress.update(services, time.monotonic() - started, pulls.slowest(services)),
             started=started,
             deadline=started + timeout_s,
         )
     )
+    poller = asyncio.create_task(pulls.run())
     leaver = asyncio.create_task(interrupted.wait())
     try:
         await asyncio.wait({watcher, leaver}, return_when=asyncio.FIRST_COMPLETED)
@@ -108,9 +112,9 @@ async def wait_converged(
     finally:
         with suppress(NotImplementedError, RuntimeError):
             loop.remove_signal_handler(signal.SIGINT)
-        for task in (watcher, leaver):
+        for task in (watcher, leaver, poller):
             task.cancel()
-        await asyncio.gather(watcher, leaver, return_exceptions=True)
+        await asyncio.gather(watcher, leaver, poller, return_exceptions=True)
         progress.close()
 
 
@@ -147,7 +151,7 @@ async def _watch(
     filters: Sequence[Filter],
     *,
     names: frozenset[str],
-    progress: Progress,
+    show: Callable[[Sequence[ServiceProgress]], None],
     started: float,
     deadline: float,
 ) -> Outcome:
@@ -158,12 +162,15 @@ async def _watch(
         async for _ in changes:
             services = _services(state, names, started, monitor)
             now = time.monotonic()
-            progress.update(services, now - started)
+            show(services)
             status = judge(services) if len(services) == len(names) else None
             if not is_stuck(services):
                 moving_at = now
             elif now - moving_at >= SETTLE_S:
                 status = EXIT_UNPLACEABLE
-            if status is not None:
+            if status is None:
+                continue
+            current = await read_current(stub, state.name, filters)
+            if current is not None and judge(_services(current, names, started, monitor)) == judge(services):
                 return Outcome(status, services, now - started)
     return Outcome(EXIT_NOT_IN_TIME, services, time.monotonic() - started)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-import grpc
-
+from orch_cli.commands.common import CALL_TIMEOUT_S, note
 from orch_cli.connection import calling
+from orch_cli.reconnect import Outage
 from orch_proto.control_pb2 import (
     WATCH_ACTION_REMOVED,
     WATCH_ACTION_SNAPSHOT_END,
@@ -20,14 +21,12 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, OBJECT_KIND_TASK
-from orch_rpc.errors import OrchError, OutOfDate, ResourceExhausted, Unavailable
+from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 COALESCE_S: Final = 0.02  # a burst of changes is looked at once; short enough not to be felt
-_RETRY_FIRST_S: Final = 0.05
-_RETRY_LAST_S: Final = 1.0
 
 
 class StackState:
@@ -39,6 +38,10 @@ class StackState:
         self.services: dict[str, Service] = {}
         self.tasks: dict[str, dict[str, Task]] = {}
         self.complete = False
+        #: Set while there is no contact with a manager.
+        self.outage: Outage | None = None
+        #: Tells the user that contact was lost or restored.
+        self.notify: Callable[[str], None] = lambda text: note(f"orch: {text}")
 
     def clear(self) -> None:
         """Forgets everything: a new snapshot follows."""
@@ -94,9 +97,10 @@ async def follow(
 
     Raises:
         OrchError: when the manager refuses to be watched.
+        Unavailable: contact was lost, and was not restored in time or by the deadline.
     """
     changed = asyncio.Event()
-    reader = asyncio.create_task(_read(stub, state, filters, changed, deadline))
+    reader = asyncio.create_task(_read(stub, state, filters, changed))
     waiter: asyncio.Task[bool] | None = None
     try:
         while (remaining := deadline - time.monotonic()) > 0:
@@ -113,6 +117,8 @@ async def follow(
                 await asyncio.sleep(COALESCE_S)
             elif state.complete:
                 yield
+        if state.outage is not None:
+            raise state.outage.failure()
     finally:
         for task in (reader, waiter):
             if task is not None:
@@ -120,31 +126,43 @@ async def follow(
         await asyncio.gather(*(task for task in (reader, waiter) if task is not None), return_exceptions=True)
 
 
-async def _read(
-    stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], changed: asyncio.Event, deadline: float
-) -> None:
-    """Reads the stream into ``state``, and begins anew when it breaks for a reason that passes."""
-    request = WatchRequest(
-        kinds=[OBJECT_KIND_STACK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK],
-        filters=filters,
-    )
-    pause_s = _RETRY_FIRST_S
+def _request(filters: Sequence[Filter]) -> WatchRequest:
+    return WatchRequest(kinds=[OBJECT_KIND_STACK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK], filters=filters)
+
+
+async def read_current(stub: ControlAsyncStub, name: str, filters: Sequence[Filter]) -> StackState | None:
+    """Reads a linearizable snapshot of a stack. Returns None if no manager can provide one now.
+
+    A silent watch does not prove that nothing has happened: its manager may have frozen a moment ago.
+    """
+    state = StackState(name)
+    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), calling(f"read the stack {name}"):
+        async for event in stub.Watch(_request(filters), timeout=CALL_TIMEOUT_S):
+            state.apply(event)
+            if state.complete:
+                return state
+    return None
+
+
+async def _read(stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], changed: asyncio.Event) -> None:
+    """Reads the stream into ``state``, and reopens it after a temporary failure."""
+    doing = f"watch the stack {state.name}"
+    state.clear()
     while True:
-        state.clear()
+        cause: OrchError = Unavailable(f"cannot {doing}", "the manager ended the stream")
         try:
-            with calling(f"watch the stack {state.name}"):
-                async for event in stub.Watch(
-                    request, wait_for_ready=True, timeout=max(deadline - time.monotonic(), 0.001)
-                ):
+            with calling(doing):
+                async for event in stub.Watch(_request(filters)):
                     state.apply(event)
                     if state.complete:
-                        pause_s = _RETRY_FIRST_S
+                        if state.outage is not None:
+                            state.outage = None
+                            state.notify("reconnected")
                         changed.set()
-        except (Unavailable, OutOfDate, ResourceExhausted):
-            pass
-        except OrchError as error:
-            if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                return
-            raise
-        await asyncio.sleep(pause_s)
-        pause_s = min(pause_s * 2, _RETRY_LAST_S)
+        except (Unavailable, OutcomeUnknown, OutOfDate, ResourceExhausted) as error:
+            cause = error
+        state.clear()
+        if state.outage is None:
+            state.outage = Outage(cause)
+            state.notify(state.outage.notice)
+        await state.outage.pause()

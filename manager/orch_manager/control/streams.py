@@ -22,7 +22,7 @@ from orch_proto.control_pb2 import ExecRequest, LogsRequest, SendToNodeRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayInput, RelayOutput
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
 from orch_rpc.log_batches import log_batches
 
 _Context = Any
@@ -58,6 +58,7 @@ class Streams:
         Who follows a service or a stack gets the lines of its later tasks too, until it is removed.
         """
         targets = LogTargets(self._store, request)
+        term = self._store.engine.status().term
         options = LogsOptions()
         options.CopyFrom(request.options)
         queue: asyncio.Queue[tuple[str, list[LogLine]] | str] = asyncio.Queue(maxsize=_QUEUE_BATCHES)
@@ -65,6 +66,9 @@ class Streams:
         readers: set[asyncio.Task[None]] = set()
 
         def look() -> None:
+            if self._store.engine.status().term != term:
+                # The nodes have moved to the new leader, so no more lines would arrive here.
+                raise Unavailable("cannot follow the logs", "the leader has changed", "repeat the command")
             by_node: dict[str, list[str]] = {}
             for task in targets.take():
                 by_node.setdefault(task.node_id, []).append(task.id)
@@ -110,6 +114,11 @@ class Streams:
         queue: asyncio.Queue[tuple[str, list[LogLine]] | str],
     ) -> None:
         problem = ""
+        # After an election the caller may reconnect before the node does.
+        if call.logs.options.follow and self._broker.is_awaited(node_id):
+            await queue.put((node_id, [self._note(node_id, "delayed until it reconnects")]))
+            while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
+                await asyncio.sleep(_LOOK_EVERY_S)
         try:
             async with self._broker.open(node_id, call) as relay:
                 async for output in relay.outputs():
@@ -123,7 +132,7 @@ class Streams:
         except OrchError as error:
             problem = error.why or error.what
         if problem:
-            await queue.put((node_id, [self._note(node_id, problem)]))
+            await queue.put((node_id, [self._note(node_id, f"missing: {problem}")]))
         await queue.put(node_id)
 
     def _named(self, line: LogLine) -> LogLine:
@@ -137,7 +146,7 @@ class Streams:
     def _note(self, node_id: str, problem: str) -> LogLine:
         node = self._store.get(Node, node_id)
         name = node.description.hostname if node is not None else node_id
-        text = f"lines of node {name} are missing: {problem}"
+        text = f"lines of node {name} are {problem}"
         return LogLine(node_id=node_id, node_hostname=name, stream="orch", line=text.encode())
 
     # ---- exec ----------------------------------------------------------------------------------------

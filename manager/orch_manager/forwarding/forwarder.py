@@ -22,6 +22,7 @@ from orch_rpc import logs
 from orch_rpc.addresses import parse_address
 from orch_rpc.callers import caller_of
 from orch_rpc.errors import OutcomeUnknown, Unavailable
+from orch_rpc.failures import never_connected
 from orch_rpc.tls import ManagerChannels
 
 _log = logs.get("forwarding")
@@ -136,15 +137,27 @@ class Forwarder:
         call = self._channels.get(parse_address(found.address)).stream_stream(method.path, None, None)(
             requests, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
         )
+        # A frozen or partitioned leader leaves the stream open and silent.
+        moved = asyncio.create_task(self._leader.moved_from(found.address), name="leader-moved")
+        moved.add_done_callback(lambda _: call.cancel())
         try:
             async for answer in call:
                 yield answer
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if not moved.done() or (task is not None and task.cancelling()):
+                raise
+            what, why = f"lost contact with the leader at {found.address}", "another manager has taken over"
+            if method.repeatable:
+                raise Unavailable(what, why, "repeat the command") from None
+            raise OutcomeUnknown(what, why, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
             try:
                 await self._failed(method, found.address, error, context)
             except _NothingDone as nothing:
                 raise Unavailable(_what(method), "the leader is changing; nothing was done", "repeat it") from nothing
         finally:
+            moved.cancel()
             call.cancel()
 
     # ---- both ----------------------------------------------------------------------------------------
@@ -165,7 +178,7 @@ class Forwarder:
             # The leader's own words: three parts, a line each.
             await context.abort(error.code(), details)
         self._channels.drop(parse_address(address))
-        if _never_connected(details):
+        if never_connected(details):
             raise _NothingDone(details) from error
         self._broke(method, address, "the connection to it broke")
 
@@ -188,11 +201,6 @@ class Forwarder:
 
 def _bounded(wait_s: float, remaining_s: float | None) -> float:
     return wait_s if remaining_s is None else min(wait_s, max(0.0, remaining_s * 0.9))
-
-
-def _never_connected(details: str) -> bool:
-    """The words of gRPC's core for a call that found no connection (client_channel and pick_first policies)."""
-    return details.startswith(("failed to connect to all addresses", "connections to all backends failing"))
 
 
 def _what(method: Method) -> str:

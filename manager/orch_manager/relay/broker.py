@@ -14,6 +14,7 @@ from orch_manager.streaming import END_OF_STREAM
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
@@ -104,6 +105,11 @@ class RelayBroker:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._relays: dict[str, Relay] = {}
+
+    def is_awaited(self, node_id: str) -> bool:
+        """Whether a node counts as ready but has not connected to this leader yet."""
+        node = self._hub.store.get(Node, node_id)
+        return node is not None and node.status.state == NODE_STATE_READY and node_id not in self._hub.sessions
 
     @asynccontextmanager
     async def open(self, node_id: str, call: RelayCall) -> AsyncIterator[Relay]:

@@ -354,11 +354,11 @@ def test_builds_name_their_image() -> None:
     assert outside.dockerfile == "/stack/File"
 
 
-def test_the_stacks_name_comes_from_the_line_the_file_or_the_folder() -> None:
-    """The command line's name wins over the file's, that over the folder's; a bad name is refused."""
+def test_the_stacks_name_comes_from_the_command_line_or_the_file() -> None:
+    """The command line's name wins over `name:`, and that over the file name; a bad name is refused."""
     assert load("name: file\nservices: {a: {image: x}}", stack="line").spec.name == "line"
     assert load("name: ${N}\nservices: {a: {image: x}}", stack="", env={"N": "file"}).spec.name == "file"
-    assert load("services: {a: {image: x}}", stack="").spec.name == "stack"
+    assert load("services: {a: {image: x}}", stack="").spec.name == "a"
     assert "cannot name a stack" in problems("services: {a: {image: x}}", stack="A b")[0]
 
 

@@ -1,0 +1,48 @@
+"""Keeps a deploy from duplicating a stack that an earlier version of orch named after its folder."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from orch_cli.commands.common import fetch, note
+from orch_cli.compose.stack_name import NameSource, folder_stack_name
+from orch_cli.errors import CliError
+from orch_proto.control_pb2 import Filter
+from orch_proto.objects_pb2 import Service
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
+
+if TYPE_CHECKING:
+    from orch_cli.compose.loader import LoadedStack
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
+
+
+async def check_folder_stack(stub: ControlAsyncStub, stack: LoadedStack) -> None:
+    """Checks whether a stack that is named after its file already runs under the name of its folder.
+
+    Raises:
+        CliError: the stack does not exist yet, and the folder's stack has some of the same services.
+    """
+    name, old_name = stack.spec.name, folder_stack_name(stack.folder)
+    if stack.name_source is not NameSource.FILE or old_name in ("", name):
+        return
+    keys = {service.annotations.name.removeprefix(f"{name}_") for service in stack.spec.services}
+    shared = keys & await _service_keys(stub, old_name)
+    if not shared:
+        return
+    why = f"the stack {old_name}, named after this folder, already has these services: {', '.join(sorted(shared))}"
+    if await _service_keys(stub, name):
+        note(f"warning: {why}; use --stack {old_name} if you meant that one")
+        return
+    raise CliError(
+        f"a new stack {name} might duplicate the stack {old_name}",
+        why,
+        f"use --stack {old_name} to update it, or --stack {name} to create a separate stack; "
+        "`name:` in the file makes the choice permanent",
+    )
+
+
+async def _service_keys(stub: ControlAsyncStub, stack: str) -> set[str]:
+    """The services of a stack, from whichever files it was deployed, without the stack's prefix."""
+    services = await fetch(stub, OBJECT_KIND_SERVICE, [Filter(key="stack", values=[stack])])
+    names = [one.spec.annotations.name for one in services if isinstance(one, Service) and not one.pending_delete]
+    return {name.removeprefix(f"{stack}_") for name in names}

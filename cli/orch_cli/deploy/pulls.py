@@ -1,0 +1,82 @@
+"""Asks nodes how far the image downloads of waiting tasks have come. The figures never pass through the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from orch_cli.connection import calling
+from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_proto.control_pb2 import CallNodesRequest, NodeAnswer
+from orch_proto.image_mounts import all_images
+from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
+from orch_proto.types_pb2 import TASK_STATE_PREPARING, TASK_STATE_RUNNING
+from orch_rpc.errors import OrchError
+
+if TYPE_CHECKING:
+    from orch_cli.deploy.watch import StackState
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
+    from orch_proto.objects_pb2 import Task
+
+_POLL_S: Final = 0.5
+_TIMEOUT_S: Final = 2.0
+#: A service has one line of progress, so a sample of the nodes is enough in a large cluster.
+_MAX_NODES: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class TaskTransfer:
+    """A download that a task waits for."""
+
+    #: Host name of the task's node.
+    node: str
+    transfer: ImageTransfer
+
+
+class PullTracker:
+    """Polls the nodes on which tasks of a stack are being prepared.
+
+    Args:
+        stub: the control API.
+        state: the stack, kept up to date by the caller.
+    """
+
+    def __init__(self, stub: ControlAsyncStub, state: StackState) -> None:
+        self._stub = stub
+        self._state = state
+        self._answers: dict[str, NodeAnswer] = {}
+
+    async def run(self) -> None:
+        """Polls until cancelled."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            nodes = sorted({task.node_id for task in self._preparing()})[:_MAX_NODES]
+            found = await asyncio.gather(*(self._ask(node_id) for node_id in nodes))
+            self._answers = {answer.node_id: answer for answers in found for answer in answers}
+
+    def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
+        """Returns the download with the most bytes left for each service that has no failure to show, by name."""
+        names = {one.name for one in services if one.verdict is Verdict.WORKING and not one.failing_task}
+        found = []
+        for task in self._preparing():
+            if task.service_name in names and (answer := self._answers.get(task.node_id)):
+                for image in all_images(task.spec.container):
+                    if transfer := answer.result.image_transfers.transfers.get(image.image_digest or image.image):
+                        found.append((task.service_name, TaskTransfer(answer.node_hostname, transfer)))  # noqa: PERF401
+        return dict(sorted(found, key=lambda pair: pair[1].transfer.total_bytes - pair[1].transfer.done_bytes))
+
+    def _preparing(self) -> Iterator[Task]:
+        for tasks in self._state.tasks.values():
+            for task in tasks.values():
+                if task.status.state == TASK_STATE_PREPARING and task.desired_state <= TASK_STATE_RUNNING:
+                    yield task
+
+    async def _ask(self, node_id: str) -> list[NodeAnswer]:
+        request = CallNodesRequest(node=node_id, call=NodeCall(image_transfers=ImageTransfersCall()))
+        try:
+            with calling("read the progress of image downloads"):
+                return list((await self._stub.CallNodes(request, timeout=_TIMEOUT_S)).answers)
+        except OrchError:
+            return []  # the task's state is shown instead, and the watch reports a lost manager

@@ -1,0 +1,268 @@
+"""A channel that notices when its manager stops working, and moves to another manager of the context.
+
+A dead manager closes the connection, but a frozen or partitioned one just falls silent. So while a call is silent, the
+manager is probed with an empty linearizable read, which succeeds only if it can reach a quorum.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
+from typing import Any, Final
+
+import grpc.aio
+
+from orch_proto import defaults
+from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
+from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.node_questions import READ_ONLY_CALLS
+from orch_proto.types_pb2 import OBJECT_KIND_STACK
+from orch_rpc.errors import OutcomeUnknown, Unavailable
+from orch_rpc.failures import explain_connection, never_connected
+
+PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
+PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
+#: After this many missed probes, a call that can continue elsewhere ends. Other calls print a warning.
+_MISSES_SUSPECT: Final = 2
+#: After this many, every call ends.
+_MISSES_LOST: Final = 8
+_BULK_BYTES: Final = 4096
+_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus"})
+_NO_ANSWER: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_TODO: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
+
+
+class ContactLost(Unavailable):
+    """Raised when the manager stops answering during a call.
+
+    Args:
+        manager: its socket or address.
+        why: how that was noticed.
+    """
+
+    def __init__(self, manager: str, why: str) -> None:
+        super().__init__(f"lost contact with the manager at {manager}", why, _TODO)
+
+
+def probe_request(*, stale: bool = False) -> ListRequest:
+    """A read that matches nothing and that every role may make."""
+    return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
+
+
+async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
+    """Whether a manager answers and, unless ``stale`` is set, has a quorum. A denial is an answer."""
+    try:
+        await ControlStub(channel).List(probe_request(stale=stale), timeout=PROBE_TIMEOUT_S)
+    except grpc.aio.AioRpcError as error:
+        return error.code() not in _NO_ANSWER
+    return True
+
+
+class _Watchdog:
+    """Cancels a call whose manager no longer answers probes."""
+
+    def __init__(self, manager: str, channel: grpc.aio.Channel, *, stale: bool, can_resume: bool) -> None:
+        self._manager = manager
+        self._channel = channel
+        self._stale = stale
+        self._limit = _MISSES_SUSPECT if can_resume else _MISSES_LOST
+        #: Messages sent or received so far. Traffic is a sign of life, and may delay probes on a slow link.
+        self.messages = 0
+
+    @contextmanager
+    def guarding(self, call: Any) -> Iterator[None]:
+        """Watches ``call`` and cancels it on exit.
+
+        Raises:
+            ContactLost: the manager fell silent, or the connection broke.
+            Unavailable: no connection could be made, so nothing was sent.
+        """
+        watching = asyncio.create_task(self._cancel_when_silent(call), name="manager-watchdog")
+        try:
+            yield
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if not watching.done() or (task is not None and task.cancelling()):
+                raise
+            raise ContactLost(self._manager, f"it {self._symptom}") from None
+        except grpc.aio.AioRpcError as error:
+            details = error.details() or ""
+            # A manager's own errors have several lines. They and TLS failures have better explanations.
+            if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details or explain_connection(details):
+                raise
+            if never_connected(details):
+                why = details.rpartition(": ")[2]
+                todo = "check the manager, the network and the firewall; orch context inspect shows the addresses"
+                raise Unavailable(f"cannot reach the manager at {self._manager}", why, todo) from error
+            raise ContactLost(self._manager, "the connection was closed") from error
+        finally:
+            watching.cancel()
+            call.cancel()
+
+    @property
+    def _symptom(self) -> str:
+        return "is not responding" if self._stale else "is not responding or has no quorum"
+
+    async def _cancel_when_silent(self, call: Any) -> None:
+        misses = 0
+        while misses < self._limit:
+            seen = self.messages
+            if misses == 0:
+                await asyncio.sleep(PROBE_INTERVAL_S)
+            elif misses == _MISSES_SUSPECT:
+                end = "\r\n" if sys.stderr.isatty() else "\n"  # `orch exec` puts the terminal in raw mode
+                print(f"orch: the manager at {self._manager} {self._symptom}; waiting", end=end, file=sys.stderr)
+            due_s = time.monotonic() + PROBE_TIMEOUT_S
+            if self.messages != seen or await _probe(self._channel, stale=self._stale):
+                misses = 0
+                continue
+            await asyncio.sleep(due_s - time.monotonic())  # probes can fail at once during an election
+            misses = misses + 1 if self.messages == seen else 0
+        call.cancel()
+
+
+class FailoverChannel:
+    """The part of `grpc.aio.Channel` that stubs use, on top of one or more managers.
+
+    Reads, and calls that certainly had no effect, are repeated on another manager. An interrupted write raises
+    `OutcomeUnknown`. An interrupted stream raises `ContactLost`, and the next call goes to a working manager.
+
+    Args:
+        channels: by socket or address, in order of preference.
+        stale: a manager without a quorum is acceptable (``--stale``).
+    """
+
+    def __init__(self, channels: Mapping[str, grpc.aio.Channel], *, stale: bool) -> None:
+        self._channels = channels
+        self._stale = stale
+        self._current = next(iter(channels))
+        self._failed = ""
+
+    async def select(self) -> bool:
+        """Chooses a manager with a quorum, or else one that answers at all. Returns whether there is one."""
+        if len(self._channels) == 1:
+            return True
+        found = await self._first_working(stale=self._stale) or await self._first_working(stale=True)
+        if found:
+            self._current, self._failed = found, ""
+        return bool(found)
+
+    async def _first_working(self, *, stale: bool) -> str:
+        """Probes the managers with staggered starts (as in RFC 8305), so that a silent one costs little time."""
+        waiting = sorted(self._channels, key=lambda name: name == self._failed)
+        probes: dict[asyncio.Task[bool], str] = {}
+        try:
+            while waiting or probes:
+                if waiting:
+                    name = waiting.pop(0)
+                    probes[asyncio.create_task(_probe(self._channels[name], stale=stale))] = name
+                done, _ = await asyncio.wait(probes, timeout=PROBE_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+                for probe in done:
+                    name = probes.pop(probe)
+                    if probe.result():
+                        return name
+            return ""
+        finally:
+            for probe in probes:
+                probe.cancel()
+
+    def unary_unary(self, path: str, **codecs: Any) -> Callable[..., Any]:
+        """See `grpc.aio.Channel`."""
+
+        async def attempt(manager: str, request: Any, options: dict[str, Any]) -> Any:
+            is_read = _is_read(path, request)
+            channel = self._channels[manager]
+            # A manager without a quorum ends a unary call by itself, with a better explanation.
+            watchdog = _Watchdog(manager, channel, stale=True, can_resume=is_read and len(self._channels) > 1)
+            call = channel.unary_unary(path, **codecs)(request, **options)
+            try:
+                with self._noting_failure(manager), watchdog.guarding(call):
+                    return await call
+            except ContactLost as error:
+                if is_read:
+                    raise
+                todo = "the change may have been made: check the state before repeating the command"
+                raise OutcomeUnknown(error.what, error.why, todo) from error
+
+        async def invoke(request: Any, **options: Any) -> Any:
+            if self._failed:
+                await self.select()
+            tried = set()
+            while True:
+                tried.add(self._current)
+                try:
+                    return await attempt(self._current, request, options)
+                except (Unavailable, grpc.aio.AioRpcError) as error:
+                    if not _is_unavailable(error) or not await self.select() or self._current in tried:
+                        raise
+
+        return invoke
+
+    def unary_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
+        """See `grpc.aio.Channel`."""
+
+        async def invoke(request: Any, **options: Any) -> AsyncIterator[Any]:
+            if self._failed:
+                await self.select()
+            manager, channel = self._current, self._channels[self._current]
+            watchdog = _Watchdog(manager, channel, stale=self._stale, can_resume=_is_subscription(request))
+            call = channel.unary_stream(path, **codecs)(request, **options)
+            async with aclosing(self._responses(manager, call, watchdog)) as responses:
+                async for response in responses:
+                    yield response
+
+        return invoke
+
+    def stream_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
+        """See `grpc.aio.Channel`."""
+
+        def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncIterator[Any]:
+            manager, channel = self._current, self._channels[self._current]
+            watchdog = _Watchdog(manager, channel, stale=self._stale, can_resume=False)
+
+            async def counted() -> AsyncIterator[Any]:
+                async for request in requests:
+                    # Keystrokes fit into the socket buffer of a frozen manager, so only bulk data counts.
+                    watchdog.messages += request.ByteSize() >= _BULK_BYTES
+                    yield request
+
+            return self._responses(manager, channel.stream_stream(path, **codecs)(counted(), **options), watchdog)
+
+        return invoke
+
+    async def _responses(self, manager: str, call: Any, watchdog: _Watchdog) -> AsyncGenerator[Any, None]:
+        with self._noting_failure(manager), watchdog.guarding(call):
+            async for response in call:
+                watchdog.messages += 1
+                yield response
+
+    @contextmanager
+    def _noting_failure(self, manager: str) -> Iterator[None]:
+        try:
+            yield
+        except (Unavailable, grpc.aio.AioRpcError) as error:
+            if _is_unavailable(error) and manager == self._current:
+                self._failed = manager
+            raise
+
+
+def _is_unavailable(error: Unavailable | grpc.aio.AioRpcError) -> bool:
+    return isinstance(error, Unavailable) or error.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def _is_read(path: str, request: object) -> bool:
+    if isinstance(request, CallNodesRequest):
+        return request.call.WhichOneof("call") in READ_ONLY_CALLS
+    return path.rpartition("/")[2] in _READS
+
+
+def _is_subscription(request: object) -> bool:
+    """Whether a stream has no natural end. Its caller opens it again after a failure."""
+    return (
+        request.options.follow
+        if isinstance(request, LogsRequest)
+        else isinstance(request, WatchRequest | EventsRequest)
+    )

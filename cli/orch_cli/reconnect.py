@@ -1,0 +1,174 @@
+"""Reopens the streams of commands that wait or follow, after the manager or the leader has failed."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from orch_cli.commands.common import CALL_TIMEOUT_S, note
+from orch_cli.connection import calling
+from orch_cli.failover import probe_request
+from orch_proto import defaults
+from orch_proto.control_pb2 import LogsRequest
+from orch_proto.node_pb2 import LogLine, LogLines
+from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable
+
+if TYPE_CHECKING:
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
+
+RECONNECT_S: Final = defaults.CLIENT_RECONNECT_MS / 1000
+_FIRST_PAUSE_S: Final = 0.05
+_LAST_PAUSE_S: Final = 1.0
+#: Resumed logs start this long before the newest line seen, because the clocks of nodes differ.
+_LOG_OVERLAP_MS: Final = 60_000
+T = TypeVar("T")
+
+
+class Outage:
+    """A period without contact. It paces the attempts to reconnect and limits their duration.
+
+    Args:
+        cause: the error that began it.
+    """
+
+    def __init__(self, cause: OrchError) -> None:
+        self.cause: Final = cause
+        self._started_s = time.monotonic()
+        self._pause_s = _FIRST_PAUSE_S
+
+    @property
+    def notice(self) -> str:
+        """The message for the user."""
+        return f"{self.cause.what}: {self.cause.why}; reconnecting"
+
+    def failure(self) -> Unavailable:
+        """The error for a command that gives up."""
+        why = f"{self.cause.why}, and reconnecting failed for {time.monotonic() - self._started_s:.0f} s"
+        return Unavailable(self.cause.what, f"{why}; the current state is unknown", self.cause.todo)
+
+    async def pause(self) -> None:
+        """Waits before the next attempt.
+
+        Raises:
+            Unavailable: the outage has lasted too long.
+        """
+        if time.monotonic() - self._started_s >= RECONNECT_S:
+            raise self.failure()
+        await asyncio.sleep(self._pause_s)
+        self._pause_s = min(2 * self._pause_s, _LAST_PAUSE_S)
+
+
+async def retrying(read: Callable[[], Awaitable[T]], doing: str, cause: OrchError | None = None) -> T:
+    """Repeats a read until a manager answers, and reports an outage on standard error.
+
+    Args:
+        read: must be safe to repeat.
+        doing: for messages, as in "cannot read the logs".
+        cause: the error, if contact has been lost already.
+
+    Raises:
+        Unavailable: no manager answered for `RECONNECT_S` seconds.
+    """
+    outage = None
+    while True:
+        if cause is not None and outage is None:
+            outage = Outage(cause)
+            note(f"orch: {outage.notice}")
+        if outage is not None:
+            await outage.pause()
+        try:
+            with calling(doing):
+                result = await read()
+        except (Unavailable, OutcomeUnknown) as error:
+            cause = error
+            continue
+        if outage is not None:
+            note("orch: reconnected")
+        return result
+
+
+async def resuming(
+    stub: ControlAsyncStub, open_stream: Callable[[], AsyncIterable[T]], doing: str, *, gap_warning: str = ""
+) -> AsyncIterator[T]:
+    """Yields the messages of a stream, and opens it again after each outage.
+
+    Args:
+        stub: the control API.
+        open_stream: makes the call.
+        doing: for messages, as in "cannot read the logs".
+        gap_warning: printed after an outage, if the stream cannot catch up.
+
+    Raises:
+        Unavailable: no manager answered for `RECONNECT_S` seconds.
+    """
+    while True:
+        opened_s = time.monotonic()
+        try:
+            with calling(doing):
+                async for message in open_stream():
+                    yield message
+        except Unavailable as error:
+            await retrying(lambda: stub.List(probe_request(), timeout=CALL_TIMEOUT_S), doing, error)
+            await asyncio.sleep(opened_s + _LAST_PAUSE_S - time.monotonic())
+            if gap_warning:
+                note(f"orch: {gap_warning}")
+        else:
+            return
+
+
+class LogCursor:
+    """Remembers which log lines were shown, so that a reopened stream neither repeats nor skips any.
+
+    Args:
+        request: the original request.
+        now_unix_ms: when it was made.
+    """
+
+    def __init__(self, request: LogsRequest, now_unix_ms: int) -> None:
+        self._request = request
+        # Lines that --tail left out must not appear later.
+        self._floor_ms = max(request.options.since_unix_ms, now_unix_ms if request.options.tail_lines >= 0 else 0)
+        self._is_first = True
+        # By task and stream: the last timestamp, and the number of lines that have it.
+        self._shown: dict[tuple[str, str], tuple[int, int]] = {}
+        self._to_skip: dict[tuple[str, str], tuple[int, int]] = {}
+
+    def next_request(self) -> LogsRequest:
+        """Returns the original request first, then requests that overlap with what was shown."""
+        if self._is_first:
+            self._is_first = False
+            return self._request
+        self._to_skip = dict(self._shown)
+        newest_ms = max((at_ns for at_ns, _ in self._shown.values()), default=0) // 1_000_000
+        request = LogsRequest()
+        request.CopyFrom(self._request)
+        request.options.tail_lines = -1
+        request.options.since_unix_ms = max(self._floor_ms, newest_ms - _LOG_OVERLAP_MS)
+        return request
+
+    def advance(self, line: LogLine) -> bool:
+        """Records a line. Returns False if it was shown before."""
+        if not line.task_id:
+            return True
+        key, at_ns = (line.task_id, line.stream), line.timestamp_unix_ns
+        if key in self._to_skip:
+            last_ns, count = self._to_skip.pop(key)
+            if at_ns < last_ns or (at_ns == last_ns and count):
+                self._to_skip[key] = last_ns, count - (at_ns == last_ns)
+                return False
+        last_ns, count = self._shown.get(key, (0, 0))
+        self._shown[key] = at_ns, count + 1 if at_ns == last_ns else 1
+        return True
+
+
+async def read_logs(stub: ControlAsyncStub, request: LogsRequest) -> AsyncIterator[LogLines]:
+    """Yields the response to ``request``. Followed logs continue after an outage where they stopped."""
+    if not request.options.follow:
+        async for batch in stub.Logs(request):
+            yield batch
+        return
+    cursor = LogCursor(request, time.time_ns() // 1_000_000)
+    async for batch in resuming(stub, lambda: stub.Logs(cursor.next_request()), "read the logs"):
+        yield LogLines(lines=[line for line in batch.lines if cursor.advance(line)])

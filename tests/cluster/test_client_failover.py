@@ -1,0 +1,87 @@
+"""Commands that wait or follow survive the loss of their manager, or say that they have lost it."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import ORCH, Playground, wait_for
+
+pytestmark = pytest.mark.long
+#: Counts on a worker, and becomes healthy when the test says so.
+STACK = """
+name: gate
+services:
+  web:
+    image: test:1
+    command: [sh, -c, 'i=0; while true; do echo $$i; i=$$((i+1)); sleep 0.2; done']
+    stop_signal: KILL
+    healthcheck: {test: [CMD, test, -e, /open], interval: 1s, retries: 300}
+    deploy: {placement: {constraints: [node.role == worker]}}
+"""
+
+
+@contextmanager
+def background(output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs `orch` with both streams in a file."""
+    with output.open("wb") as file, subprocess.Popen([ORCH, *words], stdout=file, stderr=file) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+            print(output.name, *(line for line in output.read_text().splitlines() if not line.isdigit()), sep="\n")
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
+def test_commands_survive_the_loss_of_the_leader(
+    calm: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """A context moves to another manager, logs continue without a gap, and the local socket reports the loss."""
+    monkeypatch.setenv("ORCH_CONFIG", str(tmp_path))
+    leader = calm.leader()
+    others = [number for number in (1, 2, 3) if number != leader]
+    endpoints = [f"--endpoint={calm.place(number).address}" for number in (leader, *others)]
+    calm.orch("cluster", "user", "add", fault, "--role", "admin", *endpoints, "-o", str(tmp_path / "context"))
+    calm.orch("context", "import", "remote", str(tmp_path / "context"))
+    local, follower = (f"unix://{calm.place(number).manager_socket}" for number in (leader, others[0]))
+
+    def shows(name: str, text: str) -> None:
+        wait_for(lambda: text in (tmp_path / name).read_text(), f"{text!r} from {name}", 45)
+
+    def numbers(name: str) -> list[int]:
+        return [int(line) for line in (tmp_path / name).read_text().split("\n")[:-1] if line.isdigit()]
+
+    with ExitStack() as stack:
+
+        def start(name: str, host: str, *words: str) -> subprocess.Popen[bytes]:
+            return stack.enter_context(background(tmp_path / name, "--host", host, *words))
+
+        start("events", "remote", "events")
+        deploy = start("deploy", "remote", "deploy", calm.file(STACK))
+        shows("deploy", "health check")
+        start("local", local, "deploy", calm.file(STACK))
+        start("logs", "remote", "logs", "-f", "--raw", "gate_web")
+        start("forwarded", follower, "logs", "-f", "--raw", "gate_web")
+        session = start("exec", local, "exec", "gate_web", "sh", "-c", "echo 0; sleep 1000")
+        for name, text in (("local", "0/1"), ("logs", "0\n"), ("forwarded", "0\n"), ("exec", "0\n")):
+            shows(name, text)
+
+        if fault == "partition":
+            calm.partition(calm.place(leader).hostname)
+        else:
+            (calm.power_off if fault == "kill" else calm.freeze)(leader)
+
+        shows("local", "lost contact")
+        shows("events", "are not shown")
+        for name in ("logs", "forwarded"):
+            shows(name, f"\n{numbers(name)[-1] + 10}\n")
+            seen = numbers(name)
+            assert seen == list(range(len(seen)))
+        calm.orch("--host", "remote", "exec", "gate_web", "touch", "/open")
+        assert deploy.wait(60) == 0
+        shows("events", "gate_web.1 running")
+        assert session.wait(60) != 0

@@ -1,0 +1,85 @@
+"""A command never mistakes a silent manager for a quiet cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_cli import failover, reconnect
+from orch_cli.reconnect import LogCursor
+from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END, ListRequest, LogsRequest, RemoveStackRequest
+from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.node_pb2 import LogLine, LogsOptions
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc.channels import unix_channel
+from orch_rpc.errors import OutcomeUnknown
+from unit.cli.fake_control import FakeControl, serving
+from unit.cli.test_commands import all_run, run
+
+
+class Freezing(FakeControl):
+    """A manager that stops answering after its first snapshot, or in its first removal."""
+
+    frozen = False
+
+    async def List(self, request: Any, context: Any) -> Any:  # noqa: N802
+        if self.frozen:
+            await asyncio.Event().wait()
+        return await super().List(request, context)
+
+    async def RemoveStack(self, request: Any, context: Any) -> Any:  # noqa: N802
+        self.frozen = True
+        await self.List(request, context)
+
+    async def Watch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+        await asyncio.gather(*self.running)
+        async for event in super().Watch(request, context):
+            if not self.frozen:
+                self.frozen = event.action == WATCH_ACTION_SNAPSHOT_END
+                yield event
+
+
+def test_a_frozen_manager_does_not_confirm_a_deploy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All tasks ran when the manager last spoke, but the deploy reports the lost contact and not success."""
+    monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(reconnect, "RECONNECT_S", 0)
+    ran = run(tmp_path, Freezing(behave=all_run), "deploy", "FILE")
+    assert ran.status == 1
+    assert "lost contact with the manager" in ran.err
+    assert "the current state is unknown" in ran.err
+    assert "converged" not in ran.out
+
+
+def test_reads_move_to_another_manager_and_writes_are_not_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A dead manager is skipped. A write that a manager received and never answered has an unknown outcome."""
+
+    async def scenario() -> None:
+        async with (
+            serving(tmp_path, Freezing()),
+            unix_channel(tmp_path / "dead") as dead,
+            unix_channel(tmp_path / "manager.sock") as alive,
+        ):
+            channel: Any = failover.FailoverChannel({"dead": dead, "alive": alive}, stale=False)
+            stub: Any = ControlStub(channel)
+            assert len((await stub.List(ListRequest(kind=OBJECT_KIND_NODE))).objects) == 1
+            monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.01)
+            with pytest.raises(OutcomeUnknown, match="lost contact with the manager at alive"):
+                await stub.RemoveStack(RemoveStackRequest(name="shop"))
+
+    asyncio.run(scenario())
+
+
+def test_resumed_logs_neither_repeat_nor_skip_lines() -> None:
+    """That holds for lines with equal timestamps, and lines that --tail left out stay out."""
+    cursor = LogCursor(LogsRequest(options=LogsOptions(follow=True, tail_lines=0)), now_unix_ms=1)
+    lines = [LogLine(task_id="t", timestamp_unix_ns=ms * 10**6) for ms in (1, 2, 2, 2, 3)]
+    assert cursor.next_request().options.tail_lines == 0
+    assert all(cursor.advance(line) for line in lines[:3])
+    assert cursor.next_request().options == LogsOptions(follow=True, tail_lines=-1, since_unix_ms=1)
+    assert [cursor.advance(line) for line in lines] == [False, False, False, True, True]

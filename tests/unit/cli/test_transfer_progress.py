@@ -1,0 +1,49 @@
+"""Image transfers are shown with bytes and a clock, on terminals and in logs."""
+
+import io
+import json
+
+from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.progress import make_progress
+from orch_cli.deploy.pulls import TaskTransfer
+from orch_proto.node_pb2 import ImageTransfer
+
+WEB = ServiceProgress(name="shop_web", wanted=1, running=0, restarts=0, verdict=Verdict.WORKING, reason="preparing")
+
+
+def shown(style: str) -> list[str]:
+    """The output for a download that advances ten times a second for three seconds."""
+    stream = io.StringIO()
+    progress = make_progress(style, "shop", stream)
+    for tick in range(30):
+        transfer = ImageTransfer(
+            phase=ImageTransfer.PHASE_PULLING, peer="node-1", done_bytes=(100 + tick) * 10**6, total_bytes=416 * 10**6
+        )
+        progress.update([WEB], tick / 10, {WEB.name: TaskTransfer("node-2", transfer)})
+    return stream.getvalue().splitlines()
+
+
+def test_a_log_is_not_flooded() -> None:
+    """It gets a line every two seconds."""
+    _, second = shown("plain")
+    assert "node-2: pulling image from node-1, 120 of 416 MB" in second
+
+
+def test_a_terminal_shows_every_update() -> None:
+    """The figures fit into 80 columns."""
+    assert "pulling image from node-1, 121 of 416 MB" in shown("tty")[21]
+
+
+def test_programs_get_fields() -> None:
+    """They need not parse a sentence."""
+    transfer = json.loads(shown("json")[20])["transfer"]
+    assert (transfer["phase"], transfer["peer"], transfer["done_bytes"]) == ("pulling", "node-1", 120 * 10**6)
+
+
+def test_lost_contact_erases_the_figures() -> None:
+    """A terminal does not keep showing the last known state."""
+    stream = io.StringIO()
+    progress = make_progress("tty", "shop", stream)
+    progress.update([WEB], 0)
+    progress.notify("lost contact")
+    assert stream.getvalue().endswith("\x1b[1A\x1b[Jlost contact\n")
