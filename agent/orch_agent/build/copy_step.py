@@ -64,7 +64,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     )
 
     def write(folder: Path, lower: tuple[str, ...], _output: Output) -> None:
-        copying.run(plan, LayerWriter(str(folder / "diff"), lower), folder, DEFAULT_UNPACK_LIMITS)
+        copying.run(plan, LayerWriter(str(folder / "diff"), lower), DEFAULT_UNPACK_LIMITS)
 
     key = {
         "step": item.keyword,

@@ -4,9 +4,7 @@ Source: docker's Dockerfile reference, COPY and ADD, "Copying files and director
 "Adding local tar archives".
 """
 
-import shutil
 import stat
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +34,7 @@ class CopyPlan:
     """--parents: sources keep the folders of their path, all below the destination."""
 
 
-def run(plan: CopyPlan, writer: LayerWriter, staging: Path, limits: UnpackLimits) -> None:
+def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
     """Write the sources into the layer.
 
     Raises:
@@ -49,7 +47,7 @@ def run(plan: CopyPlan, writer: LayerWriter, staging: Path, limits: UnpackLimits
             if source.node.is_directory:
                 _copy_folder(plan, source, writer)
             elif source.unpack and is_archive(source.node.source):
-                _unpack(plan, source, writer, staging, limits)
+                _unpack(plan, source, writer, limits)
             else:
                 target = plan.destination.rstrip("/")
                 # A link that is named itself is written through; one that a file meets in a folder is replaced.
@@ -102,19 +100,14 @@ def _copy_folder(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
         writer.copy(node, f"{target.rstrip('/')}/{relative}", plan.attributes)
 
 
-def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, staging: Path, limits: UnpackLimits) -> None:
-    """Unpack aside first, so that links in the image are heeded as for any copy; then copy, owners and all."""
-    aside = tempfile.mkdtemp(dir=staging)
-    try:
-        with Path(source.node.source).open("rb") as file:
-            entries = TarStream(opened(file)[1], limits, require_end=True)
-            Extractor(aside, limits, whiteouts=False).extract(entries)
-        tree = MergedTree((aside,))
-        target = writer.make_directory(plan.destination, plan.attributes)
-        for node in tree.walk(tree.root()):
-            writer.copy(node, f"{target.rstrip('/')}{node.path}", Attributes())
-    finally:
-        shutil.rmtree(aside)
+def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackLimits) -> None:
+    """Unpack into the layer. As in Docker, the destination is the root for the archive's paths and links."""
+    destination = writer.tree.lookup(writer.make_directory(plan.destination, plan.attributes))
+    assert destination is not None, "it was just created"
+    upper, *lower = destination.folders
+    with Path(source.node.source).open("rb") as file:
+        Extractor(upper, limits, whiteouts=False, lower=lower).extract(TarStream(opened(file)[1], limits))
+    writer.forget_paths()
 
 
 def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:

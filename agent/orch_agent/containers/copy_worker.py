@@ -16,6 +16,7 @@ import os
 import stat
 import sys
 import tarfile
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, BinaryIO
@@ -169,7 +170,7 @@ class Destination:
         Raises:
             CopyFailedError: its name climbs or does not fit.
         """
-        parts = [part for part in name.split("/") if part not in ("", ".")]
+        parts = [part for part in os.path.normpath(name).split("/") if part not in ("", ".")]
         if ".." in parts:
             raise CopyFailedError("INVALID_ARGUMENT", f"the entry {name[:200]!r} climbs with '..'")
         if self.source_name:
@@ -218,6 +219,8 @@ class Unpacker:
         self._where = where
         self._keep_owners = keep_owners
         self._folders: list[tuple[str, tarfile.TarInfo]] = []
+        self._skipped_devices: set[str] = set()
+        self._known_parents: set[str] = set()
 
     def place_all(self, tar: tarfile.TarFile) -> None:
         """Places every entry, then sets the times of folders.
@@ -245,8 +248,30 @@ class Unpacker:
             raise CopyFailedError("PERMISSION_DENIED", f"{path}: nothing is copied into the kernel's file systems")
         return descriptor, name
 
+    def _make_parents(self, path: str) -> None:
+        """Create the directories between the destination and an entry; an archive need not list them."""
+        folder = self._where.base.rstrip("/")
+        for part in path.removeprefix(folder).split("/")[1:-1]:
+            folder = f"{folder}/{part}"
+            if folder not in self._known_parents:
+                implied = tarfile.TarInfo(part)
+                implied.mode, implied.mtime = 0o755, int(time.time())
+                self._place_folder(folder, implied)
+                self._known_parents.add(folder)
+
     def _place(self, info: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
         path = self._where.target(info.name)
+        if (
+            info.ischr()
+            or info.isblk()
+            or (info.islnk() and self._where.target(info.linkname) in self._skipped_devices)
+        ):
+            self._skipped_devices.add(path)
+            return
+        self._skipped_devices.discard(path)
+        if info.islnk() and self._where.target(info.linkname) == path:
+            return  # GNU tar writes this for a file that is listed twice
+        self._make_parents(path)
         if self._where.in_place and info.isreg():
             _fill(_open_over(self._root, path), tar.extractfile(info))
             return
@@ -269,7 +294,7 @@ class Unpacker:
             elif info.isfifo():
                 os.mkfifo(name, info.mode & 0o7777, dir_fd=parent)
             else:
-                raise CopyFailedError("INVALID_ARGUMENT", f"{info.name}: devices are not copied")
+                raise CopyFailedError("INVALID_ARGUMENT", f"{info.name}: this type of tar entry is not supported")
         finally:
             os.close(parent)
 

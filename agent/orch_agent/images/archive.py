@@ -115,7 +115,10 @@ def _unpack(
             continue
         if blob.digest is not None and blob.digest != diff_id:  # else the diffID says the same, in one pass
             members.check(blob.member, blob.digest)
-        layers.unpack(members.open(blob.member), diff_id=diff_id, chain_id=chain_id, limits=unpack_limits)
+        parents = chains[: chains.index(chain_id)]
+        layers.unpack(
+            members.open(blob.member), diff_id=diff_id, chain_id=chain_id, parents=parents, limits=unpack_limits
+        )
 
 
 def _documents(members: "_Members") -> tuple[bytes, ...]:
@@ -272,21 +275,23 @@ class _Members:
 
     def _spool(self, entries: TarStream) -> None:
         for entry in entries:
-            name = entry.name.removeprefix("./")
+            name = _joined("", entry.name)
             if entry.kind is EntryKind.FILE:
                 offset = self._file.tell()
                 files.require_room(self._file.fileno(), entry.size)
-                while data := entries.read(CHUNK_BYTES):
+                for position, data in entries.chunks(entry):
+                    self._file.seek(offset + position)
                     self._file.write(data)
+                self._file.truncate(self._file.seek(offset + entry.size))
                 self._places[name] = (offset, entry.size)
             elif entry.kind is EntryKind.SYMLINK:
                 # Older `docker save` writes a layer that occurs twice as a link to its first copy.
                 self._links[name] = _joined(name, entry.target)
             elif entry.kind is EntryKind.HARD_LINK:
-                self._links[name] = entry.target.removeprefix("./")
+                self._links[name] = _joined("", entry.target)
 
     def open(self, name: str) -> _Region:
-        wanted = name
+        wanted, name = name, _joined("", name)
         for _ in range(_LINKS_MAX):
             if name in self._places:
                 return _Region(self._file, *self._places[name])
@@ -334,7 +339,7 @@ class _Members:
 
 def _joined(name: str, target: str) -> str:
     """Where a link within the archive leads; used as a key of a table, never as a path."""
-    parts = name.split("/")[:-1]
+    parts = [] if target.startswith("/") else name.split("/")[:-1]
     for part in target.split("/"):
         if part == "..":
             parts = parts[:-1]

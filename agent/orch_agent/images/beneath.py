@@ -17,17 +17,12 @@ OPAQUE_XATTR = f"{OVERLAY_PREFIX}opaque"
 
 
 def split_path(path: str, *, depth_max: int) -> tuple[str, ...]:
-    """The components of an archive's path; leading slashes and single dots mean nothing.
+    """The components of an archive's path. `..` is resolved lexically and stops at the root, as in containerd.
 
     Raises:
-        ArchiveRefused: it has a `..` or too many components.
+        ArchiveRefused: it has too many components.
     """
-    parts = tuple(part for part in path.split("/") if part not in ("", "."))
-    if ".." in parts:
-        raise ArchiveRefused(
-            f"the archive's path {path[:200]!r} climbs with '..', which could leave its folder; "
-            "make it without such paths"
-        )
+    parts = tuple(part for part in os.path.normpath(f"/{path}").split("/") if part)
     if len(parts) > depth_max:
         raise ArchiveRefused(f"the archive's path {path[:200]!r} is deeper than {depth_max} folders; make it flatter")
     return parts
@@ -68,9 +63,11 @@ class Beneath:
         descriptor = self._open[parts[:depth]] if depth else self._root_fd
         owned = False
         for index in range(depth, len(parts)):
-            child = self._step(descriptor, parts, index, create=create)
-            if owned:
-                os.close(descriptor)
+            try:
+                child = self._step(descriptor, parts, index, create=create)
+            finally:
+                if owned:
+                    os.close(descriptor)
             descriptor, owned = child, True
         self._remember(parts, descriptor)
         return descriptor
@@ -96,7 +93,7 @@ class Beneath:
                 raise _refused(parts, index, "does not exist") from None
         except NotADirectoryError:
             if not (create and self._is_whiteout(descriptor, name)):
-                raise _refused(parts, index, "is a link or a file, and links are never followed") from None
+                raise _refused(parts, index, "is not a directory") from None
             os.unlink(name, dir_fd=descriptor)
             hides_below = True
         except OSError as error:

@@ -5,19 +5,22 @@ import gzip
 import importlib
 import io
 import lzma
+import re
 import zlib
 from collections.abc import Callable
 from typing import Any, Protocol
 
 from orch_agent.images.digests import CHUNK_BYTES, ByteSource
 from orch_agent.images.errors import ArchiveRefused
-from orch_agent.images.limits import XZ_MEMORY_BYTES
+from orch_agent.images.limits import XZ_MEMORY_BYTES, ZSTD_WINDOW_BYTES
 
 _GZIP = b"\x1f\x8b"
 _XZ = b"\xfd7zXZ\x00"
-_BZIP2 = b"BZh"
-_ZSTD = b"\x28\xb5\x2f\xfd"
-_MAGIC_BYTES = 6
+#: With the start of a block, so that a plain tar whose first name starts with "BZh" does not match.
+_BZIP2 = re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)")
+#: A data frame or a skippable frame (RFC 8878, section 3.1).
+_ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+_MAGIC_BYTES = 10
 
 
 def _optional(name: str) -> Any:
@@ -138,14 +141,16 @@ def opened(source: ByteSource) -> tuple[str, ByteSource]:
     if magic.startswith(_XZ):
         make_xz = lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)  # noqa: E731 - one of two
         return "xz", _Guarded(_DecoderReader(whole, make_xz), "xz")
-    if magic.startswith(_BZIP2):
+    if _BZIP2.match(magic):
         return "bzip2", _Guarded(_DecoderReader(whole, bz2.BZ2Decompressor), "bzip2")
-    if magic.startswith(_ZSTD):
+    if _ZSTD.match(magic):
         if _zstandard is None:
             raise ArchiveRefused(
                 "the archive is compressed by zstd, and Python's zstandard module is not installed; "
                 "install it (pip install zstandard) or compress the archive by gzip"
             )
-        reader = _zstandard.ZstdDecompressor().stream_reader(whole, read_across_frames=True)
+        reader = _zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES).stream_reader(
+            whole, read_across_frames=True
+        )
         return "zstd", _Guarded(reader, "zstd")
     return "none", whole

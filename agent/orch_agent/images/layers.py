@@ -10,7 +10,7 @@ import hashlib
 import json
 import os
 import secrets
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -107,9 +107,12 @@ class LayerStore:
         diff_id: str,
         chain_id: str,
         limits: UnpackLimits,
+        parents: Sequence[str] = (),
         origin: tuple[str, int, str] = ("", 0, ""),
     ) -> Layer:
         """Unpack a layer's archive, compressed or not, check it and keep it; for `origin` see `Layer`.
+
+        `parents` are the chain ids of the layers below it, lowest first. They must be in the store.
 
         Raises:
             DigestMismatch: the archive is not the layer `diff_id`; nothing is kept.
@@ -124,7 +127,8 @@ class LayerStore:
             hashing = HashingReader(opened(source)[1])
             with contextlib.closing(TarRecorder(stage)) as recorder, ReadAhead(hashing) as ahead:
                 stream = TarStream(ahead, limits, rest=recorder.raw)
-                unpacked = Extractor(str(tree), limits, whiteouts=True, recorder=recorder).extract(stream)
+                lower = [str(self.tree(parent)) for parent in reversed(parents)]
+                unpacked = Extractor(str(tree), limits, whiteouts=True, lower=lower, recorder=recorder).extract(stream)
                 recorder.finish()
             if hashing.digest() != diff_id:
                 raise DigestMismatch(
@@ -160,9 +164,7 @@ class LayerStore:
         try:
             tree = _new_tree(stage)
             hashing = HashingReader(opened(source)[1])
-            unpacked = Extractor(str(tree), limits, whiteouts=False).extract(
-                TarStream(hashing, limits, require_end=True)
-            )
+            unpacked = Extractor(str(tree), limits, whiteouts=False).extract(TarStream(hashing, limits))
             hashing.drain()
             if not unpacked.entries:
                 raise ArchiveRefused(

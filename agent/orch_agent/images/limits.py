@@ -45,11 +45,16 @@ class ArchiveLimits:
     document_bytes: int = 4 * MEBIBYTE
     """One JSON document (manifest, config, index), the distribution specification's advice for manifests."""
 
-    index_depth: int = 4
+    index_depth: int = 16
     """Nesting of OCI indexes within indexes."""
+
+    index_documents: int = 64
+    """Indexes and manifests that are read to find the image for one platform."""
 
 
 DEFAULT_UNPACK_LIMITS = UnpackLimits()
 DEFAULT_ARCHIVE_LIMITS = ArchiveLimits()
 XZ_MEMORY_BYTES = 256 * MEBIBYTE
 """Memory an xz stream may ask for; `xz -9` needs 65 MiB to decompress."""
+ZSTD_WINDOW_BYTES = 512 * MEBIBYTE
+"""Largest window of a zstd stream, as written by `zstd --long=29`."""

@@ -9,16 +9,15 @@ whiteouts and opaque directories).
 import contextlib
 import errno
 import os
-import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from orch_agent.images import xattrs
 from orch_agent.images.beneath import OPAQUE_XATTR, is_whiteout
 from orch_agent.images.errors import ImageError
 
 _LINKS_MAX = 40  # as the kernel's own bound on links in one path
-_COPIED_XATTRS = ("user.", "security.capability", "system.posix_acl_")
 
 
 class PathProblem(ImageError):  # noqa: N818 - named for the condition, as the tree in errors.py
@@ -46,6 +45,11 @@ class Node:
     def is_symlink(self) -> bool:
         """Whether it is a symbolic link."""
         return stat.S_ISLNK(self.status.st_mode)
+
+    @property
+    def is_special(self) -> bool:
+        """Whether it is a device node or a socket. Copies skip these."""
+        return stat.S_IFMT(self.status.st_mode) in (stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
 
 
 class MergedTree:
@@ -108,9 +112,12 @@ class MergedTree:
             node = self.child(trail[-1], part)
             if node is None:
                 missing = [part]
-                for rest in reversed(pending):
+                while pending and missing:
+                    rest = pending.pop()
                     missing = missing[:-1] if rest == ".." else [*missing, rest]
-                return trail[-1], missing
+                if missing:
+                    return trail[-1], missing
+                continue
             if node.is_symlink and (pending or follow):
                 links += 1
                 if links > _LINKS_MAX:
@@ -176,6 +183,10 @@ class LayerWriter:
         #: stays true, as a link on the way there is only replaced by putting something into another folder.
         self._last: tuple[str, Node] | None = None
 
+    def forget_paths(self) -> None:
+        """Drop cached paths. Call this after other code has written into the upper directory: links may differ."""
+        self._last = None
+
     def make_directory(self, path: str, attributes: Attributes) -> str:
         """Make a folder and its missing parents (mode 0755 unless told); returns its path without links.
 
@@ -197,13 +208,15 @@ class LayerWriter:
         Raises:
             PathProblem: a folder would replace a file, or a file a folder.
         """
+        if node.is_special:
+            return
         path, present = self._place(path, attributes)
         if node.is_directory:
             present = self.tree.lookup(path)
             if present and not present.is_directory:
                 raise PathProblem(f"{path} is a file, and a folder is to be copied there; choose another destination")
             target = self.make_directory(path, Attributes())
-            self._set_attributes(self._upper + target, node, attributes)
+            copy_attributes(self._upper + target, node, attributes)
             return
         if present and present.is_directory:
             raise PathProblem(f"{path} is a folder, and a file is to be copied there; choose another destination")
@@ -213,11 +226,9 @@ class LayerWriter:
             os.symlink(os.readlink(node.source), target)  # noqa: PTH115, PTH211
         elif stat.S_ISREG(node.status.st_mode):
             _copy_content(node.source, target)
-        elif stat.S_ISFIFO(node.status.st_mode):
-            os.mkfifo(target)
         else:
-            raise PathProblem(f"{node.path} is a socket or device, which cannot be copied; leave it out")
-        self._set_attributes(target, node, attributes)
+            os.mkfifo(target)
+        copy_attributes(target, node, attributes)
 
     def write_file(self, path: str, content: bytes, attributes: Attributes) -> None:
         """Write a file of the given content (mode 0644 unless told), replacing a file at `path`."""
@@ -262,23 +273,24 @@ class LayerWriter:
         if hides:
             os.setxattr(target, OPAQUE_XATTR, b"y")
         if node:
-            self._set_attributes(target, node, Attributes())
+            copy_attributes(target, node, Attributes())
         else:
             os.chown(target, attributes.uid or 0, attributes.gid or 0)
             os.chmod(target, attributes.mode_of(stat.S_IFDIR | 0o755))  # noqa: PTH101
 
-    @staticmethod
-    def _set_attributes(target: str, node: Node, attributes: Attributes) -> None:
-        status = node.status
-        uid = status.st_uid if attributes.uid is None else attributes.uid
-        gid = status.st_gid if attributes.gid is None else attributes.gid
-        os.chown(target, uid, gid, follow_symlinks=False)
-        if not node.is_symlink:
-            os.chmod(target, attributes.mode_of(status.st_mode))  # noqa: PTH101
-        for name in os.listxattr(node.source, follow_symlinks=False):
-            if name.startswith(_COPIED_XATTRS):
-                os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False), follow_symlinks=False)
-        os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+
+def copy_attributes(target: str, node: Node, attributes: Attributes) -> None:
+    """Give `target` the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them."""
+    status = node.status
+    uid = status.st_uid if attributes.uid is None else attributes.uid
+    gid = status.st_gid if attributes.gid is None else attributes.gid
+    os.chown(target, uid, gid, follow_symlinks=False)
+    if not node.is_symlink:
+        os.chmod(target, attributes.mode_of(status.st_mode))  # noqa: PTH101
+    for name in os.listxattr(node.source, follow_symlinks=False):
+        if xattrs.is_kept(name):
+            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False), follow_symlinks=False)
+    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
 
 
 def _is_opaque(folder: str) -> bool:
@@ -294,4 +306,22 @@ def _copy_content(source: str, target: str) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     reader = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     with os.fdopen(reader, "rb") as source_file, os.fdopen(os.open(target, flags, 0o600), "wb") as target_file:
-        shutil.copyfileobj(source_file, target_file, 1024 * 1024)
+        for start, end in _data_ranges(source_file.fileno()):
+            position = os.lseek(target_file.fileno(), start, os.SEEK_SET)
+            while position < end and (sent := os.sendfile(target_file.fileno(), reader, position, end - position)):
+                position += sent
+        os.ftruncate(target_file.fileno(), os.fstat(reader).st_size)
+
+
+def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
+    """The start and end of each part of a file that is not a hole."""
+    end = 0
+    while True:
+        try:
+            start = os.lseek(descriptor, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        end = os.lseek(descriptor, start, os.SEEK_HOLE)
+        yield start, end

@@ -4,6 +4,7 @@ Source of the JSON form: OCI image specification, config.md; HEALTHCHECK and She
 """
 
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 from orch_agent.images.errors import ArchiveRefused
 
 NANOSECONDS = 1_000_000_000
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,19 +104,19 @@ def read_config(raw: bytes) -> ConfigDocument:
         ArchiveRefused: it is not JSON of the shape that the OCI specification gives.
     """
     try:
-        document = json.loads(raw)
+        document = json.loads(raw.decode("utf-8-sig", "replace"))
     except (ValueError, RecursionError) as error:
         raise ArchiveRefused(f"the image's config is not JSON ({error}); make the archive again") from error
     reader = _Reader("config")
-    top = reader.mapping(document, "")
-    rootfs = reader.mapping(top.get("rootfs"), "rootfs")
-    if rootfs.get("type", "layers") != "layers":
+    top = reader.fields(document, "")
+    rootfs = reader.fields(top.get("rootfs"), "rootfs")
+    if rootfs.get("type") not in (None, "", "layers"):
         raise ArchiveRefused("the image's config has a rootfs that is not made of layers; orch runs OCI images only")
-    inner = reader.mapping(top.get("config"), "config")
+    inner = reader.fields(top.get("config"), "config")
     config = ImageConfig(
         env=tuple(reader.strings(inner.get("Env"), "config.Env") or ()),
-        entrypoint=_maybe_tuple(reader.strings(inner.get("Entrypoint"), "config.Entrypoint")),
-        cmd=_maybe_tuple(reader.strings(inner.get("Cmd"), "config.Cmd")),
+        entrypoint=_maybe_tuple(reader.command(inner.get("Entrypoint"), "config.Entrypoint")),
+        cmd=_maybe_tuple(reader.command(inner.get("Cmd"), "config.Cmd")),
         user=reader.string(inner.get("User"), "config.User"),
         working_dir=reader.string(inner.get("WorkingDir"), "config.WorkingDir"),
         exposed_ports=tuple(sorted(reader.mapping(inner.get("ExposedPorts"), "config.ExposedPorts"))),
@@ -125,7 +127,7 @@ def read_config(raw: bytes) -> ConfigDocument:
         },
         stop_signal=reader.string(inner.get("StopSignal"), "config.StopSignal"),
         healthcheck=_read_healthcheck(reader, inner.get("Healthcheck")),
-        shell=_maybe_tuple(reader.strings(inner.get("Shell"), "config.Shell")),
+        shell=_maybe_tuple(reader.command(inner.get("Shell"), "config.Shell")),
         architecture=reader.string(top.get("architecture"), "architecture"),
         os=reader.string(top.get("os"), "os") or "linux",
         variant=reader.string(top.get("variant"), "variant"),
@@ -175,7 +177,7 @@ def write_config(document: ConfigDocument) -> bytes:
 def _read_healthcheck(reader: "_Reader", value: object) -> HealthCheck | None:
     if value is None:
         return None
-    raw = reader.mapping(value, "config.Healthcheck")
+    raw = reader.fields(value, "config.Healthcheck")
     test = tuple(reader.strings(raw.get("Test"), "config.Healthcheck.Test") or ())
     if not test:
         return None
@@ -206,7 +208,7 @@ def _write_healthcheck(check: HealthCheck | None) -> dict[str, Any] | None:
 
 
 def _read_history(reader: "_Reader", value: object) -> HistoryEntry:
-    raw = reader.mapping(value, "history[]")
+    raw = reader.fields(value, "history[]")
     return HistoryEntry(
         created_by=reader.string(raw.get("created_by"), "history[].created_by"),
         empty_layer=raw.get("empty_layer") is True,
@@ -227,6 +229,16 @@ def _maybe_tuple(values: Iterable[str] | None) -> tuple[str, ...] | None:
     return None if values is None else tuple(values)
 
 
+class _Fields:
+    """The fields of a JSON object. Names match in any case, as in Go's decoder, which Docker uses."""
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._values = {name.lower(): value for name, value in values.items()}
+
+    def get(self, name: str) -> Any:
+        return self._values.get(name.lower())
+
+
 class _Reader:
     """Typed access to parsed JSON; every refusal names the path of the value."""
 
@@ -240,6 +252,13 @@ class _Reader:
             raise self._refusal(path, "an object")
         return value
 
+    def fields(self, value: object, path: str) -> _Fields:
+        return _Fields(self.mapping(value, path))
+
+    def command(self, value: object, path: str) -> Sequence[str] | None:
+        """An argument list. Docker also accepts a single string."""
+        return self.strings([value] if isinstance(value, str) else value, path)
+
     def sequence(self, value: object, path: str) -> Sequence[Any]:
         if value is None:
             return ()
@@ -251,23 +270,23 @@ class _Reader:
         if value is None:
             return None
         items = self.sequence(value, path)
-        if not all(isinstance(item, str) for item in items):
+        if not all(isinstance(item, str | None) for item in items):
             raise self._refusal(path, "a list of strings")
-        return items
+        return [self.string(item, path) for item in items]
 
     def string(self, value: object, path: str) -> str:
         if value is None:
             return ""
         if not isinstance(value, str):
             raise self._refusal(path, "a string")
-        return value
+        return _SURROGATE.sub("\ufffd", value)
 
     def integer(self, value: object, path: str) -> int:
         if value is None:
             return 0
-        if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-            raise self._refusal(path, "a whole number of zero or more")
-        return value
+        if not isinstance(value, int) or isinstance(value, bool):
+            raise self._refusal(path, "a whole number")
+        return max(value, 0)
 
     def seconds(self, value: object, path: str) -> float | None:
         return (self.integer(value, path) / NANOSECONDS) or None

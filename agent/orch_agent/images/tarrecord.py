@@ -5,7 +5,8 @@ compressed, in a file beside the unpacked ones, with a mark wherever a file's co
 of the same tar replaced is kept aside, as its content is part of the bytes too.
 
 Form: gzip of frames. Each is the lengths of its three parts (`_FRAME`), bytes as they came, the path of a file
-below the layer's folder, and how many bytes that file contributes; without a path it contributes none.
+below the layer's folder, and how many bytes that file contributes; without a path it contributes none. A sparse file
+has one frame per extent: its path is followed by a NUL and the extent's offset in decimal.
 """
 
 import bisect
@@ -54,10 +55,11 @@ class TarRecorder:
             self._frame(bytes(self._raw[:_RAW_BYTES]), b"", 0)
             del self._raw[:_RAW_BYTES]
 
-    def content(self, parts: tuple[str, ...], size_bytes: int) -> None:
-        """Here stands the content of the file that is just being unpacked to `parts`."""
+    def content(self, parts: tuple[str, ...], size_bytes: int, offset: int = 0) -> None:
+        """Record that the next `size_bytes` of the tar are in the file `parts`, starting at `offset`."""
         if size_bytes:
-            self._frame(bytes(self._raw), os.fsencode("/".join(parts)), size_bytes)
+            location = "/".join(parts) + (f"\0{offset}" if offset else "")
+            self._frame(bytes(self._raw), os.fsencode(location), size_bytes)
             self._raw.clear()
             self._contents += 1
 
@@ -107,8 +109,9 @@ def write_recorded(folder: Path, tree: Path, write: Write) -> None:
     contents = 0
     try:
         with Beneath(str(tree)) as beneath:
-            for raw, path, size_bytes in _frames(folder / _RECORD):
+            for raw, location, size_bytes in _frames(folder / _RECORD):
                 write(raw)
+                path, _, offset = location.partition(b"\0")
                 if not path:
                     continue
                 key = _key(path)
@@ -122,6 +125,7 @@ def write_recorded(folder: Path, tree: Path, write: Write) -> None:
                     parent = beneath.directory(tuple(parents), create=False)
                     descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
                 with os.fdopen(descriptor, "rb", buffering=0) as file:
+                    file.seek(int(offset or 0))
                     _pass_on(file.read, size_bytes, write)
                 contents += 1
     except (zlib.error, gzip.BadGzipFile, EOFError, FileNotFoundError, ArchiveRefused) as error:

@@ -1,4 +1,4 @@
-"""A streaming reader of tar archives: ustar, GNU long names, pax; nothing is trusted.
+"""A streaming reader of tar archives: ustar, GNU long names, pax, sparse files; nothing is trusted.
 
 Sources: POSIX.1-2017 pax (ustar and extended headers), the GNU tar manual (long names, base-256 numbers).
 Own code because layers need the digest in the same pass and an extraction that `tarfile` cannot promise.
@@ -6,17 +6,20 @@ Own code because layers need the digest in the same pass and an extraction that 
 
 import enum
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from decimal import Decimal, InvalidOperation
 
+from orch_agent.images import sparse
 from orch_agent.images.digests import CHUNK_BYTES, ByteSource
 from orch_agent.images.errors import ArchiveRefused, LimitExceeded
 from orch_agent.images.limits import UnpackLimits
 
 BLOCK_BYTES = 512
-_ID_MAX = 2**32 - 2  # the kernel reserves -1
+_ID_MAX = 2**32 - 1  # chown(2) takes the highest value as "unchanged"
 _SIZE_MAX = 2**62
-_TIME_MAX_S = 2**40
+_TIME_MAX_S = 2**63 // 10**9
+_SPARSE_MAP = "GNU.sparse.map"
+_GNU_NUMBER_BYTES = 12
 _XATTR_PREFIX = "SCHILY.xattr."
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
@@ -37,6 +40,7 @@ _KINDS = {
     b"0": EntryKind.FILE,
     b"\0": EntryKind.FILE,
     b"7": EntryKind.FILE,
+    b"S": EntryKind.FILE,
     b"1": EntryKind.HARD_LINK,
     b"2": EntryKind.SYMLINK,
     b"3": EntryKind.CHARACTER_DEVICE,
@@ -60,6 +64,8 @@ class TarEntry:
     target: str = ""
     device: tuple[int, int] = (0, 0)
     xattrs: Mapping[str, bytes] = field(default_factory=dict)
+    #: The parts of a file that the archive stores, in order. They cover `size` unless the file is sparse.
+    extents: tuple[sparse.Extent, ...] = ()
 
 
 class TarStream:
@@ -70,17 +76,15 @@ class TarStream:
         source: ByteSource,
         limits: UnpackLimits,
         *,
-        require_end: bool = False,
         rest: Callable[[bytes], object] | None = None,
     ) -> None:
         """Read from `source`, which is already decompressed.
 
-        With `require_end` an archive that stops without its end mark is refused; use it where no digest tells.
+        The archive may end after any entry without an end marker, as Docker and containerd allow.
         `rest` gets every byte that `read` does not give to the caller, in order.
         """
         self._source = source
         self._limits = limits
-        self._require_end = require_end
         self._rest = rest or (lambda _data: None)
         self._buffer = b""
         self._position = 0
@@ -88,7 +92,7 @@ class TarStream:
         self._padding = 0
         self._entries = 0
         self._bytes = 0
-        self._pax_global: dict[str, bytes] = {}
+        self._map_bytes = 0
 
     @property
     def entries(self) -> int:
@@ -117,21 +121,29 @@ class TarStream:
                 body = self._extended(header)
                 if flag == b"x":
                     pax = _pax_records(body)
-                elif flag == b"g":
-                    self._pax_global |= _global_records(body)
                 elif flag == b"L":
                     long_name = body.partition(b"\0")[0]
-                else:
+                elif flag == b"K":  # global headers are ignored, as in containerd
                     long_target = body.partition(b"\0")[0]
                 continue
-            entry = self._entry(header, self._pax_global | pax, long_name, long_target)
-            pax, long_name, long_target = {}, None, None
+            entry = self._entry(header, pax, long_name, long_target)
             self._content_left = entry.size
             self._padding = -entry.size % BLOCK_BYTES
+            if entry.kind is EntryKind.FILE and (flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax):
+                entry = self._sparse_entry(entry, header, pax)
+            pax, long_name, long_target = {}, None, None
             yield entry
 
+    def chunks(self, entry: TarEntry) -> Iterator[tuple[int, bytes]]:
+        """Yield the stored content of the current entry, each chunk with its offset in the file."""
+        for extent in entry.extents:
+            done = 0
+            while data := self.read(extent.size - done):
+                yield extent.offset + done, data
+                done += len(data)
+
     def read(self, size: int, /) -> bytes:
-        """Up to `size` bytes of the current entry's content; empty at its end."""
+        """Up to `size` bytes of the current entry's stored content, without holes; empty at its end."""
         if self._content_left == 0 or size == 0:
             return b""
         if self._position == len(self._buffer):
@@ -147,7 +159,10 @@ class TarStream:
     def _fill(self) -> None:
         self._buffer = self._source.read(CHUNK_BYTES)
         self._position = 0
-        self._bytes += len(self._buffer)
+        self._count(len(self._buffer))
+
+    def _count(self, size: int) -> None:
+        self._bytes += size
         if self._bytes > self._limits.unpacked_bytes:
             raise LimitExceeded(
                 f"the archive unpacks to more than {self._limits.unpacked_bytes} bytes, "
@@ -173,15 +188,13 @@ class TarStream:
     def _skip_content(self) -> None:
         while self._content_left:
             self._rest(self.read(CHUNK_BYTES))
-        if self._padding and len(self._exactly(self._padding)) < self._padding:
-            raise _malformed("it ends within a file's padding")
+        if self._padding:
+            self._exactly(self._padding)  # some writers omit the padding of the last file
         self._padding = 0
 
     def _header(self) -> bytes | None:
         block = self._exactly(BLOCK_BYTES)
         if not block:
-            if self._require_end:
-                raise _malformed("it ends without its end mark; the file is probably cut off")
             return None
         if len(block) < BLOCK_BYTES:
             raise _malformed("it ends within a header")
@@ -215,17 +228,45 @@ class TarStream:
             raise _malformed("it ends within an extended header")
         return body[:size]
 
+    def _sparse_entry(self, entry: TarEntry, header: bytes, pax: Mapping[str, bytes]) -> TarEntry:
+        """Read the map of a sparse file in the old GNU format or in pax format 0.0, 0.1 or 1.0."""
+        self._map_bytes = 0
+        size = _pax_int(pax, "GNU.sparse.size", _pax_int(pax, "GNU.sparse.realsize", entry.size, _SIZE_MAX), _SIZE_MAX)
+        if header[156:157] == b"S":
+            size = _number(header[483:495], "size")
+            numbers, continues = _gnu_map(header[386:482]), header[482]
+            while continues:
+                block = self._map_block()
+                numbers += _gnu_map(block[:504])
+                continues = block[504]
+        elif pax.get("GNU.sparse.major") == b"1":
+            numbers = sparse.read_inline_map(self._map_block)
+            self._content_left -= self._map_bytes
+        else:
+            numbers = sparse.parse_pax_map(pax.get(_SPARSE_MAP, b""))
+        extents = sparse.checked_extents(numbers, file_bytes=size, stored_bytes=self._content_left)
+        self._count(size - self._content_left)  # holes become zeros when a built or imported layer is packed
+        return replace(entry, size=size, extents=extents)
+
+    def _map_block(self) -> bytes:
+        self._map_bytes += BLOCK_BYTES
+        if self._map_bytes > self._limits.extended_header_bytes:
+            raise LimitExceeded("a sparse file in the archive has too many holes; create the archive without --sparse")
+        block = self._exactly(BLOCK_BYTES)
+        if len(block) < BLOCK_BYTES:
+            raise _malformed("it ends within the map of a sparse file")
+        return block
+
     def _entry(
         self, header: bytes, pax: Mapping[str, bytes], long_name: bytes | None, long_target: bytes | None
     ) -> TarEntry:
         flag = header[156:157]
         if flag not in _KINDS:
-            what = "a sparse file" if flag == b"S" else f"an entry of the unknown type {flag!r}"
-            raise ArchiveRefused(f"the archive has {what}, which orch does not read; make it with tar --format=posix")
-        if any(key.startswith("GNU.sparse.") for key in pax):
-            raise ArchiveRefused("the archive has a sparse file, which orch does not read; make it without --sparse")
-        raw_name = pax.get("path", long_name if long_name is not None else _ustar_name(header))
-        raw_target = pax.get("linkpath", long_target if long_target is not None else _text(header[157:257]))
+            raise ArchiveRefused(
+                f"the archive has an entry of the unknown type {flag!r}; create it with tar --format=posix"
+            )
+        raw_name = pax.get("GNU.sparse.name") or pax.get("path") or long_name or _ustar_name(header)
+        raw_target = pax.get("linkpath") or long_target or _text(header[157:257])
         kind = _KINDS[flag]
         if kind is EntryKind.FILE and raw_name.endswith(b"/") and flag != b"7":
             kind = EntryKind.DIRECTORY  # how archives older than ustar write directories
@@ -246,6 +287,7 @@ class TarStream:
             mtime_ns=_mtime_ns(header, pax),
             target=_decode(raw_target),
             device=device,
+            extents=(sparse.Extent(0, size),) if kind is EntryKind.FILE else (),
             xattrs={
                 key.removeprefix(_XATTR_PREFIX): value for key, value in pax.items() if key.startswith(_XATTR_PREFIX)
             },
@@ -298,9 +340,16 @@ def _number(raw: bytes, what: str) -> int:
     return value
 
 
+def _gnu_map(raw: bytes) -> list[int]:
+    """The offsets and sizes in one block of an old GNU sparse map; unused fields start with a NUL."""
+    fields = (raw[start : start + _GNU_NUMBER_BYTES] for start in range(0, len(raw), _GNU_NUMBER_BYTES))
+    return [_number(number, "sparse map") for number in fields if number[0]]
+
+
 def _pax_records(body: bytes) -> dict[str, bytes]:
     """The records of an extended header: a length, a space, key=value, a line feed."""
     records: dict[str, bytes] = {}
+    sparse_map: list[bytes] = []
     while body:
         digits, space, _ = body.partition(b" ")
         if not space or not digits.isdigit() or len(digits) > 9:
@@ -311,14 +360,11 @@ def _pax_records(body: bytes) -> dict[str, bytes]:
         if length > len(body) or not record.endswith(b"\n") or not equals or not key:
             raise _malformed("a pax record is cut off")
         records[_decode(key)] = value[:-1]
+        if key in (b"GNU.sparse.offset", b"GNU.sparse.numbytes"):  # format 0.0 repeats these keys
+            sparse_map.append(value[:-1])
         body = body[length:]
-    return records
-
-
-def _global_records(body: bytes) -> dict[str, bytes]:
-    records = _pax_records(body)
-    if {"path", "linkpath", "size"} & records.keys():
-        raise _malformed("a global header gives every file the same name or size")
+    if sparse_map:
+        records[_SPARSE_MAP] = b",".join(sparse_map)
     return records
 
 
@@ -341,6 +387,6 @@ def _mtime_ns(header: bytes, pax: Mapping[str, bytes]) -> int:
         seconds = Decimal(raw.decode("ascii")) if raw else Decimal(_number(header[136:148], "mtime"))
     except (InvalidOperation, UnicodeDecodeError):
         raise _malformed("a pax record's mtime is not a number") from None
-    if not seconds.is_finite() or abs(seconds) > _TIME_MAX_S:
+    if not seconds.is_finite() or seconds.copy_abs() >= 2**63:
         raise _malformed("an entry's time is out of range")
-    return int(seconds * 1_000_000_000)
+    return int(seconds * 1_000_000_000) if abs(seconds) <= _TIME_MAX_S else 0  # containerd resets such times too

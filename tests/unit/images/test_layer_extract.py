@@ -1,3 +1,4 @@
+import contextlib
 import io
 import os
 import stat
@@ -76,20 +77,26 @@ HOSTILE = {
     "file as a folder": [entry("f", b"x"), entry("f/g", b"x")],
     "full folder replaced by a file": [entry("d/f", b"x"), entry("d", b"x")],
     "deep": [entry("a/" * 300 + "f", b"x")],
+    "link loop": [symlink("a", "b"), symlink("b", "a"), entry("a/evil")],
 }
+#: containerd refuses these too, or they exceed a limit. The others are unpacked inside the root.
+REFUSED = ("hard link", "whiteout", "file as a folder", "deep", "link loop")
 
 
 @pytest.mark.parametrize("name", HOSTILE)
 def test_nothing_leaves_the_root(tmp_path: Path, name: str) -> None:
-    """Whatever an archive says, nothing outside of its folder is written, linked or read, and it is refused."""
+    """Whatever an archive says, nothing outside of its folder is written, linked or read."""
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "secret").write_text("secret")
     entries = HOSTILE[name]
     for info, _ in entries:
         info.linkname = info.linkname.replace("OUTSIDE", str(outside))
-    with pytest.raises(ArchiveRefused):
+    with pytest.raises(ArchiveRefused) if name.startswith(REFUSED) else contextlib.nullcontext():
         unpack(tmp_path / "root", *entries)
+    for path in (tmp_path / "root").iterdir():
+        assert stat.S_IFMT(path.lstat().st_mode) not in (stat.S_IFCHR, stat.S_IFBLK)
+        assert os.listxattr(path, follow_symlinks=False) == []
     assert sorted(path.name for path in tmp_path.iterdir()) == ["outside", "root"]
     assert [path.name for path in outside.iterdir()] == ["secret"]
     assert (outside / "secret").stat().st_nlink == 1
@@ -162,7 +169,7 @@ def test_no_descriptor_stays_open(tmp_path: Path) -> None:
     before = len(list(Path("/proc/self/fd").iterdir()))
     unpack(tmp_path / "a", *(entry(f"d{n}/e/f", b"") for n in range(100)))
     with pytest.raises(ArchiveRefused):
-        unpack(tmp_path / "b", *(entry(f"d{n}/e/f", b"") for n in range(50)), entry("../x"))
+        unpack(tmp_path / "b", *(entry(f"d{n}/e/f", b"") for n in range(50)), entry("d0/e/f/x"))
     assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 

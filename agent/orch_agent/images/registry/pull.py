@@ -203,6 +203,7 @@ class _Layers:
                         file,
                         diff_id=diff_id,
                         chain_id=chain_id,
+                        parents=chains[: chains.index(chain_id)],
                         limits=DEFAULT_UNPACK_LIMITS,
                         origin=(f"{self._name}@{layer.digest}", layer.size_bytes, layer.media_type),
                     )

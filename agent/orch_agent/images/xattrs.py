@@ -1,0 +1,25 @@
+"""The extended attributes that files keep when they are unpacked or copied."""
+
+import errno
+import os
+from collections.abc import Mapping
+
+_KEPT = ("user.", "security.capability", "system.posix_acl_")
+#: The file system or the type of file does not support the attribute. containerd skips these too.
+_UNSUPPORTED = (errno.ENOTSUP, errno.EPERM)
+
+
+def is_kept(name: str) -> bool:
+    """Whether an attribute belongs to the file, as opposed to overlayfs or the security module of some host."""
+    return name.startswith(_KEPT) and not name.startswith("user.overlay.") and "\0" not in name
+
+
+def apply(descriptor: int, attributes: Mapping[str, bytes]) -> None:
+    """Set the attributes that are kept and supported on an open file or directory."""
+    for name, value in attributes.items():
+        if is_kept(name):
+            try:
+                os.setxattr(descriptor, name, value)
+            except OSError as error:
+                if error.errno not in _UNSUPPORTED:
+                    raise
