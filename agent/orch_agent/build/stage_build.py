@@ -31,7 +31,7 @@ from orch_agent.images.steps import Step
 
 SIDE_BY_SIDE_MAX = 4
 """Stages that are built at once."""
-_KEY_VERSION = 2
+_KEY_VERSION = 3
 _STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
 
 

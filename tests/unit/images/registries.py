@@ -200,7 +200,8 @@ class BadRegistry:
         break_after: bytes after which each answer with a blob breaks off; 0: never.
         with_ranges: whether it can begin in the middle.
         user: name and password that it wants; anonymous callers get a token too when `anonymous`.
-        token_at: where it sends callers who ask for a token, who must not go.
+        challenges: its WWW-Authenticate headers; REALM stands for the URL of its token server.
+        token_at: where it redirects requests for a token.
         blobs_at: another registry's address that it sends callers to for blobs.
         pause_s: between two pieces of a blob.
         status: what it answers to everything, if not 0, with `headers`; only so many times if `refusals` is not 0.
@@ -215,6 +216,7 @@ class BadRegistry:
         self.with_ranges = True
         self.user: tuple[str, str] | None = None
         self.anonymous = False
+        self.challenges = ['Bearer realm="REALM",service="test"']
         self.token_at = ""
         self.blobs_at = ""
         self.pause_s = 0.0
@@ -268,8 +270,10 @@ class BadRegistry:
             return
         said = handler.headers.get("Authorization", "")
         if self.user and said != "Bearer good":
-            realm = f'Bearer realm="http://{self.host}/token",service="test",scope="ignored"'
-            self._send(handler, 401, b"{}", {"WWW-Authenticate": realm})
+            handler.send_response(401)
+            for challenge in self.challenges:
+                handler.send_header("WWW-Authenticate", challenge.replace("REALM", f"http://{self.host}/token"))
+            self._send_body(handler, 401, b"{}")
         elif self.status:
             self.refusals -= 1
             status, self.status = self.status, 0 if self.refusals == 0 else self.status
@@ -316,6 +320,9 @@ class BadRegistry:
         handler.send_response(status)
         for name, value in headers.items():
             handler.send_header(name, value)
+        self._send_body(handler, status, raw)
+
+    def _send_body(self, handler: BaseHTTPRequestHandler, status: int, raw: bytes) -> None:
         if status != self.endless:
             handler.send_header("Content-Length", str(len(raw)))
         handler.end_headers()

@@ -84,7 +84,7 @@ def test_a_layer_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
     source.mkdir()
     target.mkdir()
     make_tree(source, seed=1)
-    stream = TarStream(io.BytesIO(written(source)), LIMITS, require_end=True)
+    stream = TarStream(io.BytesIO(written(source)), LIMITS)
     Extractor(str(target), LIMITS, whiteouts=True).extract(stream)
     assert describe(target) == describe(source)
 

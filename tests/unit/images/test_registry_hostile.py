@@ -94,12 +94,12 @@ def test_an_answer_without_end_is_cut_off(
         pulled(store, f"{bad.host}/web:1")
 
 
-def test_nobody_is_sent_on_for_a_token(store: ImageStore, bad: BadRegistry) -> None:
-    """Neither round in circles nor, with a password, to anybody else."""
+def test_redirect_loop_of_a_token_server_ends(store: ImageStore, bad: BadRegistry) -> None:
+    """A token request follows a bounded number of redirects."""
     bad.user, bad.token_at = ("ann", "secret"), "/token/again"
-    with pytest.raises(RegistryError, match="sends us elsewhere for a token"):
+    with pytest.raises(RegistryError, match="round in circles"):
         pulled(store, f"{bad.host}/web:1")
-    assert len(bad.seen) == 2
+    assert len(bad.seen) == 11
 
 
 @pytest.mark.parametrize("squeeze", [gzip.compress, zstandard.ZstdCompressor().compress])

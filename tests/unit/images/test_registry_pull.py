@@ -340,7 +340,7 @@ def test_a_login_is_not_shown_to_where_a_registry_sends_us(store: ImageStore, ba
 def test_a_login_is_not_given_to_whom_a_registry_sends_us_to(
     store: ImageStore, bad: BadRegistry, no_login: Path
 ) -> None:
-    """The other host asks who we are, and names a place to send the password to: nothing is sent there."""
+    """The other host asks who we are, and names a place to send the password to: the login is not sent there."""
     content = image(layers())
     with BadRegistry() as other:
         other.blobs.update(content.blobs)
@@ -351,7 +351,7 @@ def test_a_login_is_not_given_to_whom_a_registry_sends_us_to(
         with pytest.raises(RegistryDenied):
             pulled(store, f"{bad.host}/web:1")
         assert other.seen
-        assert not any(path.startswith("/token") or "Authorization" in headers for path, headers in other.seen)
+        assert not any("account=" in path or "Authorization" in headers for path, headers in other.seen)
 
 
 def test_mirrors_are_asked_first_and_the_registry_when_they_fail(store: ImageStore, bad: BadRegistry) -> None:

@@ -6,11 +6,10 @@ spec/auth/token.md and oauth.md). Blocking; one client serves several threads.
 
 import base64
 import json
-import re
 import ssl
 import threading
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, BinaryIO, TypeVar
 from urllib.parse import urlencode, urljoin, urlsplit
 
@@ -20,7 +19,7 @@ from orch_agent.images import digests
 from orch_agent.images.errors import DigestMismatch, LimitExceeded
 from orch_agent.images.limits import DEFAULT_ARCHIVE_LIMITS
 from orch_agent.images.reference import Reference
-from orch_agent.images.registry import manifests, reasons
+from orch_agent.images.registry import challenges, manifests, reasons
 from orch_agent.images.registry.credentials import Credentials
 from orch_agent.images.registry.errors import (
     NotInRegistry,
@@ -37,14 +36,15 @@ CONNECT_TIMEOUT_S = 10.0
 #: Silence until a connection counts as broken.
 READ_TIMEOUT_S = 30.0
 T = TypeVar("T")
-_REDIRECTS = 5
+_REDIRECTS = 10
 _TOKEN_BYTES = 1024 * 1024
 _ERROR_BYTES = 64 * 1024
 _ACCEPT = ", ".join((*manifests.INDEX_TYPES, *manifests.MANIFEST_TYPES))
-_CHALLENGE_PART = re.compile(r'([A-Za-z_]+)="([^"]*)"')
 _HTTP_OK, _HTTP_CREATED, _HTTP_ACCEPTED, _HTTP_PARTIAL = 200, 201, 202, 206
 _HTTP_UNAUTHORIZED, _HTTP_FORBIDDEN, _HTTP_NOT_FOUND = 401, 403, 404
 _HTTP_TOO_MANY, _HTTP_SERVER_ERROR = 429, 500
+#: The specification asks for 201; some registries confirm an upload with another of these.
+_HTTP_STORED = (200, 201, 202, 204)
 _HTTP_BUSY = (502, 503, 504)
 _HTTP_REDIRECTS = (301, 302, 303, 307, 308)
 
@@ -185,7 +185,7 @@ class RegistryClient:
                 raise RegistryError(f"the registry {self._name.registry} wants an upload without TLS; will not send it")
             url = f"{place}{'&' if '?' in place else '?'}{urlencode({'digest': digest})}"
             headers = {"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)}
-            let_go(self._exchange(endpoint, "PUT", url, headers, (_HTTP_CREATED,), body=content))
+            let_go(self._exchange(endpoint, "PUT", url, headers, _HTTP_STORED, body=content))
 
         self._each(ask)
 
@@ -194,7 +194,7 @@ class RegistryClient:
 
         def ask(endpoint: Endpoint) -> None:
             url = f"{endpoint.url}/v2/{self._name.repository}/manifests/{tag}"
-            answer = self._exchange(endpoint, "PUT", url, {"Content-Type": media_type}, (_HTTP_CREATED,), body=raw)
+            answer = self._exchange(endpoint, "PUT", url, {"Content-Type": media_type}, _HTTP_STORED, body=raw)
             let_go(answer)
 
         self._each(ask)
@@ -257,11 +257,17 @@ class RegistryClient:
         """One request, authenticated when the registry asks for it; the answer has one of the `good` statuses."""
         sent = self._authorization.get(endpoint.url, "")
         answer, by = self._send(endpoint, method, url, {**headers, **_proof(sent)}, body=body, may_end=may_end)
-        # To whom we were only sent on does not get to ask who we are: it could have the password sent anywhere.
         if answer.status == _HTTP_UNAUTHORIZED and _is_same_host(by, endpoint.url):
             let_go(answer)
-            sent = self._authenticate(endpoint, answer.headers.get("WWW-Authenticate", ""), stale=sent)
+            sent = self._authenticate(endpoint, _challenges(answer), stale=sent)
             answer, by = self._send(endpoint, method, url, {**headers, **_proof(sent)}, body=body, may_end=may_end)
+        is_redirected = answer.status == _HTTP_UNAUTHORIZED and not _is_same_host(by, endpoint.url)
+        if is_redirected and (bearer := challenges.bearer(_challenges(answer))):
+            # A vanity domain redirects to the real registry. That host gets an anonymous token, never the login.
+            let_go(answer)
+            other = replace(endpoint, url=by)
+            proof = _proof(f"Bearer {self._token(other, bearer.parameters, None)}")
+            answer, _ = self._send(other, method, by, {**headers, **proof}, body=body, may_end=may_end)
         if answer.status in good:
             return answer
         try:
@@ -328,12 +334,12 @@ class RegistryClient:
 
     # ---- who we are --------------------------------------------------------------------------------
 
-    def _authenticate(self, endpoint: Endpoint, challenge: str, *, stale: str) -> str:
+    def _authenticate(self, endpoint: Endpoint, offered: Collection[challenges.Challenge], *, stale: str) -> str:
         """Answer a registry's question who asks; returns the header to send.
 
         Args:
             endpoint: who asks.
-            challenge: its WWW-Authenticate.
+            offered: its challenges. Bearer is preferred to Basic.
             stale: what was refused; another thread may have something newer by now.
         """
         with self._lock:
@@ -341,10 +347,11 @@ class RegistryClient:
         if known and known != stale:
             return known
         credentials = self._find_credentials(endpoint.registry)
-        kind = challenge.partition(" ")[0].lower()
-        if kind == "bearer":
-            header = f"Bearer {self._token(endpoint, dict(_CHALLENGE_PART.findall(challenge)), credentials)}"
-        elif kind == "basic" and credentials is not None and not credentials.identity_token:
+        if bearer := challenges.bearer(offered):
+            header = f"Bearer {self._token(endpoint, bearer.parameters, credentials)}"
+        elif (
+            any(one.scheme == "basic" for one in offered) and credentials is not None and not credentials.identity_token
+        ):
             header = _basic(credentials)
         else:
             raise self._no_access(has_credentials=credentials is not None)
@@ -361,7 +368,11 @@ class RegistryClient:
             )
         scopes = [f"repository:{self._name.repository}:{self._actions}"] if self._name.repository else []
         scopes += [f"repository:{self._mounts_from}:pull"] if self._mounts_from else []
-        fields = [("service", challenge.get("service", "")), *(("scope", one) for one in scopes)]
+        # A proxy may know the repository by another name, which only its challenge tells.
+        if self._name.repository:
+            scopes += [scope for scope in challenge.get("scope", "").split() if scope not in scopes]
+        fields = [("service", challenge["service"])] if challenge.get("service") else []
+        fields += [("scope", scope) for scope in scopes]
         headers = {"User-Agent": f"orch/{VERSION}"}
         if credentials is not None and credentials.identity_token:
             body = urlencode(
@@ -380,10 +391,9 @@ class RegistryClient:
         else:
             if credentials is not None:
                 headers["Authorization"] = _basic(credentials)
+                fields.append(("account", credentials.username))
             query = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
-            answer = self._pool(endpoint).request(
-                "GET", query, headers=headers, preload_content=False, redirect=False, retries=False
-            )
+            answer, _ = self._send(replace(endpoint, url=realm), "GET", query, headers, body=None, may_end=False)
         try:
             if answer.status in _HTTP_REDIRECTS:
                 raise RegistryError(
@@ -455,8 +465,16 @@ def _bounded(answer: urllib3.BaseHTTPResponse, limit_bytes: int, what: str) -> b
 
 def _is_same_host(url: str, other: str) -> bool:
     """Whether what is said to one is said to the other: scheme, host and port."""
-    one, two = urlsplit(url), urlsplit(other)
-    return (one.scheme, one.netloc) == (two.scheme, two.netloc)
+    return _origin(url) == _origin(other)
+
+
+def _origin(url: str) -> tuple[str, str]:
+    parts = urlsplit(url)
+    return parts.scheme, parts.netloc.lower().removesuffix(":443" if parts.scheme == "https" else ":80")
+
+
+def _challenges(answer: urllib3.BaseHTTPResponse) -> list[challenges.Challenge]:
+    return challenges.parse(answer.headers.getlist("WWW-Authenticate"))
 
 
 def _proof(authorization: str) -> dict[str, str]:
