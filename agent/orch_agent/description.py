@@ -12,19 +12,11 @@ from orch_network.features import node_features
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.network_needs import WIREGUARD
+from orch_proto.platforms import normal_architecture
 from orch_proto.version import VERSION
 from orch_rpc import logs
 
 log = logs.get("node")
-
-_ARCHITECTURES = {
-    "x86_64": "amd64",
-    "aarch64": "arm64",
-    "armv7l": "arm",
-    "i686": "386",
-    "ppc64le": "ppc64le",
-    "s390x": "s390x",
-}
 
 
 def memory_total_bytes(meminfo: str) -> int:
@@ -72,7 +64,7 @@ def describe_node(
     features = _features(data_path_address)
     return objects.NodeDescription(
         hostname=hostname,
-        platform=types.Platform(os="linux", architecture=_ARCHITECTURES.get(platform.machine(), platform.machine())),
+        platform=types.Platform(os="linux", architecture=normal_architecture(platform.machine())),
         resources=types.Resources(
             nano_cpus=len(os.sched_getaffinity(0)) * 1_000_000_000,
             memory_bytes=memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii")),

@@ -33,36 +33,40 @@ class ImagePulls:
     def __init__(self, workers: ImageWorkers, root: Path) -> None:
         self._workers = workers
         self._root = root
-        self._under_way: dict[str, asyncio.Task[None]] = {}
+        self._under_way: dict[tuple[str, str], asyncio.Task[None]] = {}
         #: Progress of the downloads under way, by reference.
         self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_PULLS)
 
-    async def pull(self, reference: str, login: calls.RegistryLogin | None = None) -> None:
+    async def pull(self, reference: str, login: calls.RegistryLogin | None = None, platform: str = "") -> None:
         """Return when the image is here. It goes on for others, and for next time, when the caller gives up.
 
-        With `login` the registry is shown that, else what this node has for it.
+        With `login` the registry is shown that, else what this node has for it. `platform` selects the image
+        of an index; the default is the best one for this node.
 
         Raises:
             PullFailed: it could not be had.
         """
-        pulling = self._under_way.get(reference)
+        pulling = self._under_way.get((reference, platform))
         if pulling is None:
-            pulling = asyncio.get_running_loop().create_task(self._pull(reference, login), name=f"pull-{reference}")
-            self._under_way[reference] = pulling
-            pulling.add_done_callback(lambda done: self._over(reference, done))
+            pulling = asyncio.get_running_loop().create_task(
+                self._pull(reference, login, platform), name=f"pull-{reference}"
+            )
+            self._under_way[reference, platform] = pulling
+            pulling.add_done_callback(lambda done: self._over(reference, platform, done))
         await asyncio.shield(pulling)
 
-    def _over(self, reference: str, done: asyncio.Task[None]) -> None:
-        self._under_way.pop(reference, None)
+    def _over(self, reference: str, platform: str, done: asyncio.Task[None]) -> None:
+        self._under_way.pop((reference, platform), None)
         self.transfers.pop(reference, None)
         if not done.cancelled():
             done.exception()  # every caller may have gone
 
-    async def _pull(self, reference: str, login: calls.RegistryLogin | None) -> None:
+    async def _pull(self, reference: str, login: calls.RegistryLogin | None, platform: str) -> None:
         wish: dict[str, object] = {
             "work": "pull",
             "reference": reference,
+            "platform": platform,
             "root": str(self._root),
             "login": as_wish(login),
         }

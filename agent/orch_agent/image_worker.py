@@ -110,7 +110,16 @@ def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[
     store = ImageStore(Path(wish["root"]))
     match wish["work"]:
         case "pull":
-            return [pull(store, wish["reference"], progress, on_transfer=on_transfer, login=read_wish(wish["login"]))]
+            return [
+                pull(
+                    store,
+                    wish["reference"],
+                    progress,
+                    platform=wish.get("platform", ""),
+                    on_transfer=on_transfer,
+                    login=read_wish(wish["login"]),
+                )
+            ]
         case "push":
             return [push(store, wish["reference"], progress, on_transfer=on_transfer, login=read_wish(wish["login"]))]
         case "save":

@@ -127,6 +127,7 @@ class RelayServer:
                     "work": kind.removeprefix("image_"),
                     "reference": getattr(call, kind).reference,
                     "login": as_wish(getattr(call, kind).login),
+                    "platform": call.image_pull.platform,
                 }
                 await self._serve_image_work(stream, wish)
             case "image_save":

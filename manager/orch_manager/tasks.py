@@ -99,6 +99,8 @@ def without_placement(spec: TaskSpec) -> bytes:
     bare = TaskSpec()
     bare.CopyFrom(spec)
     bare.ClearField("placement")
+    if "@" in spec.container.image_digest and spec.placement.platforms:
+        bare.placement.platforms.extend(spec.placement.platforms)  # they select the image of an index
     bare.ClearField("disconnect_grace_ms")
     return bare.SerializeToString(deterministic=True)
 

@@ -1359,7 +1359,10 @@ class ImagePullCall(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
+    PLATFORM_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
+    platform: _builtins.str
+    """"linux/386"; empty: the best platform that the node runs."""
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
         """Filled in by the manager, if the cluster has one."""
@@ -1369,10 +1372,11 @@ class ImagePullCall(_message.Message):
         *,
         reference: _builtins.str = ...,
         login: Global___RegistryLogin | None = ...,
+        platform: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "platform", b"platform", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

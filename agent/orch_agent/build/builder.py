@@ -33,6 +33,7 @@ from orch_agent.build.state import StageState, steps_of
 from orch_agent.build.steps import StepLog
 from orch_agent.images import files, reference
 from orch_agent.images.errors import ImageError
+from orch_agent.images.host_platform import parse_platform
 from orch_agent.images.model import ConfigDocument, ImageInfo, write_config
 from orch_agent.images.reference import Reference
 from orch_agent.images.store import ImageStore
@@ -94,7 +95,7 @@ class Builder:
             build_args: Values for ARG; SOURCE_DATE_EPOCH makes the image reproducible.
             labels: Labels of the image, over those of the Dockerfile.
             target: The stage to stop at; the last one by default.
-            platform: Refused unless it is this node's own; empty for that.
+            platform: The target platform; empty for this node's own.
             run: What all RUN have in common.
             named: Folders and images that `FROM` and `from=` mean by these names, before all others.
             secrets: What RUN --mount=type=secret mounts, by id.
@@ -113,13 +114,13 @@ class Builder:
         """
         names = tuple(reference.parse(name) for name in (*((tag,) if tag else ()), *tags))
         if problem := stages.platform_problem(platform):
-            raise BuildError(f"--platform={platform}: {problem}")
+            raise BuildError(f"--platform: {problem}")
         run = run or RunSettings()
         if run.network not in NETWORKS:
             raise BuildError(f"--network={run.network} is unknown; choose one of {', '.join(NETWORKS)}")
         given = dict(build_args or {})
         meant = {name.lower(): value for name, value in (named or {}).items()}
-        plan = stages.plan(parse(dockerfile, file=file), given, meant)
+        plan = stages.plan(parse(dockerfile, file=file), given, meant, platform)
         needed = plan.needed(target)
         _check_values(plan.dockerfile, needed)
         log = StepLog(progress)
@@ -142,6 +143,7 @@ class Builder:
                     no_cache=no_cache,
                     no_cache_stages=frozenset(name.lower() for name in no_cache_stages),
                     pull=pull,
+                    platform=platform,
                     run=run,
                     agents=agents,
                     named=meant,
@@ -168,6 +170,9 @@ class Builder:
         """Make the last stage an image."""
         step = job.log.begin("exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
+        if job.platform:  # as in BuildKit, also if the last stage starts from another platform
+            target = parse_platform(job.platform)
+            config = replace(config, architecture=target.architecture, variant=target.variant)
         created, history = state.created, state.history
         if job.epoch_s is not None:
             created = reproducible.rfc3339(job.epoch_s)

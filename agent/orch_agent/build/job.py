@@ -1,5 +1,6 @@
 """One build while it runs: what its steps share."""
 
+import contextlib
 import itertools
 import threading
 import time
@@ -19,14 +20,16 @@ from orch_agent.build.ssh_agents import SshAgents
 from orch_agent.build.stages import Plan, Stage
 from orch_agent.build.state import StageState
 from orch_agent.build.steps import StepLog
-from orch_agent.images.errors import ImageNotFound
+from orch_agent.images.errors import ImageError, ImageNotFound
+from orch_agent.images.host_platform import PORTABLE
 from orch_agent.images.merged import MergedTree
 from orch_agent.images.model import ImageInfo
+from orch_agent.images.selection import select
 from orch_agent.images.steps import Step
 from orch_agent.images.store import ImageStore
 
-FetchImage = Callable[[str], None]
-"""Brings an image to this node by its name, or raises ImageError."""
+FetchImage = Callable[[str, str], None]
+"""Brings an image to this node by its name and platform, or raises ImageError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +75,8 @@ class Job:
     """Stages whose steps are all done again."""
     pull: bool = False
     """Ask for images even if they are here."""
+    platform: str = ""
+    """The target platform; empty for this node's own."""
     run: RunSettings = field(default_factory=RunSettings)
     learned_steps: dict[str, Step] = field(default_factory=dict)
     """What images say that were named as caches, by the keys of the layer cache."""
@@ -82,7 +87,7 @@ class Job:
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
     """When each step is noted as used in the cache: see there."""
     _fetching: threading.Lock = field(default_factory=threading.Lock)
-    _pulled: set[str] = field(default_factory=set)
+    _pulled: set[tuple[str, str]] = field(default_factory=set)
 
     def expanded(self, state: StageState, item: Instruction, word: str) -> str:
         """A word with its variables replaced.
@@ -99,25 +104,42 @@ class Job:
         """The folders of a stage's layers, topmost first."""
         return self.store.lower_dirs_of(state.chain_ids)
 
-    def image(self, name: str) -> ImageInfo:
+    def image(self, name: str, platform: str = "") -> ImageInfo:
         """An image of this node, brought here first if it is not and that is possible.
+
+        `platform` overrides the platform of the build.
 
         Raises:
             ImageNotFound: it is not here, and nothing can bring it.
             ImageError: it cannot be brought.
         """
+        platform = platform or self.platform or PORTABLE
         with self._fetching:
-            if not self.pull or name in self._pulled or self.fetch_image is None:
+            if self.fetch_image is None:
                 try:
-                    return self.store.resolve(name)
+                    return select(self.store, name, platform)
                 except ImageNotFound as error:
-                    if self.fetch_image is None:
-                        raise ImageNotFound(
-                            f"{error} (a build takes base images from this node; it pulls none)"
-                        ) from error
-            self.fetch_image(name)
-            self._pulled.add(name)
-            return self.store.resolve(name)
+                    raise ImageNotFound(f"{error} (a build takes base images from this node; it pulls none)") from error
+            if not self.pull or (name, platform) in self._pulled:
+                with contextlib.suppress(ImageNotFound):
+                    return select(self.store, name, platform, best_only=True)
+            try:
+                self.fetch_image(name, platform)
+            except ImageError as error:
+                if self.pull:
+                    raise
+                return self._local_substitute(name, error)
+            self._pulled.add((name, platform))
+            return select(self.store, name, platform)
+
+    def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
+        """Use a local image of another platform with a warning, as BuildKit does; without one, raise the error."""
+        try:
+            image = self.store.resolve(name)
+        except ImageNotFound:
+            raise pull_error from None
+        self.log.tell_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
+        return image
 
     def origin(self, name: str, stage: Stage) -> Origin:
         """What `from=name` means within a stage; empty is the build's folder.
@@ -141,6 +163,6 @@ class Job:
                 )
             chains, described = state.chain_ids, f"the stage {earlier.label}"
         else:
-            chains, described = self.image(name).chain_ids, f"the image {name}"
+            chains, described = self.image(name, stage.platform).chain_ids, f"the image {name}"
         tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), described=described)
         return Origin(tree, chains[-1] if chains else "", is_context=False)

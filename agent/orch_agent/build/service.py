@@ -89,9 +89,9 @@ def _build(client: _Client, wish: Wish, place: Place, store: ImageStore, given: 
         if wish.truth("progress"):
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
-    def fetch(name: str) -> None:
+    def fetch(name: str, platform: str) -> None:
         login = cluster_login(place.logins_socket, name)
-        pull(store, name, lambda text: progress(BuildEvent(EventKind.NOTE, 0, text)), login=login)
+        pull(store, name, lambda text: progress(BuildEvent(EventKind.NOTE, 0, text)), login=login, platform=platform)
 
     # The runtime's folder is on the node's tmpfs.
     builder = Builder(

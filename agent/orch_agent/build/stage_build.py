@@ -21,13 +21,14 @@ from orch_agent.build.stages import SCRATCH, Stage
 from orch_agent.build.state import StageState
 from orch_agent.build.steps import Step as Told
 from orch_agent.images import files
-from orch_agent.images.archive import host_architecture
 from orch_agent.images.clock import timestamp
 from orch_agent.images.errors import ImageError
+from orch_agent.images.host_platform import parse_platform
 from orch_agent.images.merged import Attributes, LayerWriter, MergedTree
 from orch_agent.images.model import ImageConfig
 from orch_agent.images.rootfs import DEFAULT_PATH
 from orch_agent.images.steps import Step
+from orch_proto.platforms import can_run
 
 SIDE_BY_SIDE_MAX = 4
 """Stages that are built at once."""
@@ -133,17 +134,19 @@ class _StageBuild:
     def _base(self) -> tuple[StageState, tuple[Instruction, ...]]:
         """What the stage begins from, and the instructions that ONBUILD left there."""
         base = self._stage.base
+        platform = parse_platform(self._stage.platform or self._job.platform)
+        empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
         if base == SCRATCH:
-            return StageState(ImageConfig(env=(DEFAULT_PATH,), architecture=host_architecture())), ()
+            return StageState(empty), ()
         given = self._job.named.get(base[1:]) if base.startswith("@") else None
         if isinstance(given, ContextFolder):
-            state = StageState(ImageConfig(env=(DEFAULT_PATH,), architecture=host_architecture()))
+            state = StageState(empty)
             return state, parser.parse_triggers((f"COPY --from={base[1:]} / /",), image=base[1:])
         base = given or base
         if base.startswith("#"):
             state = replace(self._job.finished[int(base[1:])], args={}, sets_cmd=False)
         else:
-            image = self._job.image(base)
+            image = self._job.image(base, self._stage.platform)
             document = self._job.store.document(image)
             state = StageState(
                 document.config, image.diff_ids, image.chain_ids, document.history, created=document.created
@@ -186,6 +189,11 @@ class _StageBuild:
         if item.keyword == "WORKDIR":
             state, prepared = self._workdir(state, item)
         elif item.keyword == "RUN":
+            if not can_run(parse_platform().architecture, state.config.architecture):
+                told.output(
+                    f"this node cannot run {state.config.platform} programs without an emulator (qemu-user-static); "
+                    "if the step fails, install one or cross-compile in a stage FROM --platform=$BUILDPLATFORM"
+                )
             prepared = run_step.prepare(self._job, self._stage, state, item)
         else:
             prepared = copy_step.prepare(self._job, self._stage, state, item)

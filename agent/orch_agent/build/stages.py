@@ -7,16 +7,13 @@ from orch_agent.build import mount_specs
 from orch_agent.build.errors import DockerfileError
 from orch_agent.build.expand import ExpansionError, expand
 from orch_agent.build.parser import Dockerfile, Instruction
-from orch_agent.images.archive import host_architecture
+from orch_agent.images.errors import InvalidReference
+from orch_agent.images.host_platform import parse_platform
 
 SCRATCH = "scratch"
 STAGES_MAX = 500
 ARGS_MAX = 1000
 """Of one stage."""
-_SAME_PLATFORMS = {
-    "linux/amd64": ("linux/x86_64", "linux/amd64/v1"),
-    "linux/arm64": ("linux/aarch64", "linux/arm64/v8"),
-}
 _PROXY_ARGS = ("HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY")
 PREDEFINED_ARGS = frozenset({*_PROXY_ARGS, *(name.lower() for name in _PROXY_ARGS)})
 """Build arguments that need no ARG (docker's reference, Predefined ARGs)."""
@@ -34,6 +31,8 @@ class Stage:
     line: int
     text: str
     instructions: tuple[Instruction, ...]
+    platform: str = ""
+    """From `FROM --platform`; empty for the platform of the build."""
 
     @property
     def label(self) -> str:
@@ -97,34 +96,37 @@ class Plan:
         return self._find(name, self.stages[: stage.index])
 
 
-def platform_args() -> dict[str, str]:
-    """The arguments that describe this machine (docker's reference, Automatic platform ARGs)."""
-    architecture = host_architecture()
+def platform_args(target: str) -> dict[str, str]:
+    """The arguments that describe the target and this node (docker's reference, Automatic platform ARGs)."""
     values: dict[str, str] = {}
-    for prefix in ("TARGET", "BUILD"):
+    for prefix, platform in (("TARGET", parse_platform(target)), ("BUILD", parse_platform())):
         values |= {
-            f"{prefix}PLATFORM": f"linux/{architecture}",
-            f"{prefix}OS": "linux",
-            f"{prefix}ARCH": architecture,
-            f"{prefix}VARIANT": "",
+            f"{prefix}PLATFORM": str(platform),
+            f"{prefix}OS": platform.os,
+            f"{prefix}ARCH": platform.architecture,
+            f"{prefix}VARIANT": platform.variant,
         }
     return values
 
 
 def platform_problem(platform: str) -> str:
-    """Why this node cannot build for a platform; empty if it can."""
-    here = f"linux/{host_architecture()}"
-    own = {"", "local", "linux", here, *_SAME_PLATFORMS.get(here, ())}
-    return "" if platform.lower() in own else f"this node builds for {here} only; leave it out, or use such a node"
+    """Why a value of `--platform` is invalid; empty if it is valid."""
+    try:
+        parse_platform(platform)
+    except InvalidReference as error:
+        return str(error)
+    return ""
 
 
-def plan(dockerfile: Dockerfile, build_args: Mapping[str, str], named: Collection[str] = ()) -> Plan:
+def plan(
+    dockerfile: Dockerfile, build_args: Mapping[str, str], named: Collection[str] = (), platform: str = ""
+) -> Plan:
     """Divide a Dockerfile into stages and replace the variables of each FROM; for `named` see `Plan`.
 
     Raises:
         DockerfileError: a FROM is wrong.
     """
-    global_args: dict[str, str] = platform_args()
+    global_args: dict[str, str] = platform_args(platform)
     stages: list[Stage] = []
     position = 0
     items = dockerfile.instructions
@@ -194,16 +196,16 @@ def _stage(
     except ExpansionError as error:
         raise dockerfile.error(first.line, f"FROM: {error}") from error
     if problem := platform_problem(platform):
-        raise dockerfile.error(first.line, f"FROM --platform={platform}: {problem}")
+        raise dockerfile.error(first.line, f"FROM --platform: {problem}")
     if not base:
         raise dockerfile.error(first.line, f"FROM {first.args[0]} names no image; give the ARG a value")
     name = first.args[2].lower() if len(first.args) == 3 else ""
     if name and (not name[0].isalpha() or not name.replace("-", "a").replace("_", "a").replace(".", "a").isalnum()):
         raise dockerfile.error(first.line, f"FROM ... AS {name}: a stage's name begins with a letter; rename it")
     if base.lower() in named:
-        return Stage(len(earlier), name, f"@{base.lower()}", first.line, first.text, rest)
+        return Stage(len(earlier), name, f"@{base.lower()}", first.line, first.text, rest, platform)
     for stage in reversed(earlier):
         if stage.name == base.lower() and stage.name:
             base = f"#{stage.index}"
             break
-    return Stage(len(earlier), name, base, first.line, first.text, rest)
+    return Stage(len(earlier), name, base, first.line, first.text, rest, platform)

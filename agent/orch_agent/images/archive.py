@@ -6,7 +6,6 @@ checked by digest while they are unpacked into a folder of their own, and kept o
 """
 
 import json
-import platform
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,20 +16,13 @@ from orch_agent.images import digests, files, reference
 from orch_agent.images.compression import opened
 from orch_agent.images.digests import CHUNK_BYTES, HashingReader
 from orch_agent.images.errors import ArchiveRefused, DigestMismatch, InvalidReference, LimitExceeded
+from orch_agent.images.host_platform import accepted_platforms, is_accepted, parse_platform
 from orch_agent.images.layers import LayerStore
 from orch_agent.images.limits import ArchiveLimits, UnpackLimits
 from orch_agent.images.model import read_config
+from orch_agent.images.registry import manifests
 from orch_agent.images.tarstream import EntryKind, TarStream
 
-_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "ppc64le": "ppc64le", "s390x": "s390x"}
-_INDEX_TYPES = (
-    "application/vnd.oci.image.index.v1+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-)
-_MANIFEST_TYPES = (
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-)
 _FULL_NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
 _LINKS_MAX = 8
@@ -50,12 +42,6 @@ class LoadedImage:
     """What registries know it by, if another node sent it (`origin`)."""
 
 
-def host_architecture() -> str:
-    """This machine's architecture by its name in image configs."""
-    machine = platform.machine()
-    return _ARCHITECTURES.get(machine, machine)
-
-
 def load(
     source: BinaryIO | Path, layers: LayerStore, staging: Path, limits: ArchiveLimits, unpack_limits: UnpackLimits
 ) -> Iterator[LoadedImage]:
@@ -70,7 +56,7 @@ def load(
         return
     with _Members(source, staging, limits) as members:
         documents = _documents(members) if ORIGIN_MEMBER in members else ()
-        images = _docker_images(members) if "manifest.json" in members else _oci_images(members, limits)
+        images = _docker_images(members) if "manifest.json" in members else _oci_images(members)
         for count, image in enumerate(images, start=1):
             if count > limits.images:
                 raise LimitExceeded(f"the archive has more than {limits.images} images; load it in parts")
@@ -104,11 +90,8 @@ def _unpack(
         )
     if len(image.layers) > limits.layers:
         raise LimitExceeded(f"the archive's image has more than {limits.layers} layers; build it with fewer steps")
-    if document.config.os != "linux" or document.config.architecture not in ("", host_architecture()):
-        raise ArchiveRefused(
-            f"the archive's image is for {document.config.os}/{document.config.architecture}, "
-            f"this node is linux/{host_architecture()}; load an image made for it"
-        )
+    if document.config.platform.os != "linux":
+        raise ArchiveRefused(f"the archive's image is for {document.config.platform}; load a Linux image")
     chains = digests.chain_ids(document.diff_ids)
     for blob, diff_id, chain_id in zip(image.layers, document.diff_ids, chains, strict=True):
         if layers.get(chain_id):
@@ -127,7 +110,7 @@ def _documents(members: "_Members") -> tuple[bytes, ...]:
         raise LimitExceeded(
             f"the archive names more than {ORIGIN_DOCUMENTS_MAX} manifests of an image; look at its node"
         )
-    return tuple(members.blob({"digest": digest}) for digest in listed)
+    return tuple(members.blob(_text(digest, ORIGIN_MEMBER)) for digest in listed)
 
 
 # ---- docker save ------------------------------------------------------------------------------------
@@ -161,60 +144,47 @@ def _digest_in_name(name: str) -> str | None:
 # ---- OCI layout -------------------------------------------------------------------------------------
 
 
-def _oci_images(members: "_Members", limits: ArchiveLimits) -> Iterator[_ArchivedImage]:
+def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
     if "index.json" not in members:
         raise ArchiveRefused(
             "the archive has neither manifest.json nor index.json, so it holds no image; load takes what docker save "
             "or an OCI tool wrote, orch image import takes the tar of a root file system"
         )
     index = _mapping(_json(members.document("index.json"), "index.json"), "index.json")
-    found = False
+    by_name: dict[tuple[reference.Reference, ...], list[manifests.Descriptor]] = {}
     for descriptor in _sequence(index.get("manifests"), "index.json: manifests"):
-        names = _names_of(_mapping(descriptor, "index.json: manifests[]"))
-        image = _oci_image(members, descriptor, names, limits.index_depth)
-        if image is not None:
-            found = True
-            yield image
+        if entry := manifests.index_entry(descriptor):
+            by_name.setdefault(_names_of(descriptor), []).append(entry)
+    found = False
+    for names, entries in by_name.items():
+        # Entries of one name are the platforms of one image. Those without a name are separate images.
+        for group in [entries] if names else [[entry] for entry in entries]:
+            if image := _oci_image(members, manifests.ImageIndex(tuple(group)), names):
+                found = True
+                yield image
     if not found:
-        raise ArchiveRefused(
-            f"the archive has no image for linux/{host_architecture()}; make one for it, e.g. with --platform"
-        )
+        raise ArchiveRefused(f"the archive has no image for {parse_platform()}; make one for it, e.g. with --platform")
 
 
 def _oci_image(
-    members: "_Members", descriptor: Mapping[str, Any], names: tuple[reference.Reference, ...], depth: int
+    members: "_Members", index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
 ) -> _ArchivedImage | None:
-    if depth == 0:
-        raise LimitExceeded("the archive's indexes are nested too deeply; make the archive again")
-    raw = members.blob(descriptor)
-    document = _mapping(_json(raw, "a manifest"), "a manifest")
-    media_type = descriptor.get("mediaType") or document.get("mediaType")
-    if "manifests" in document and "layers" in document:
-        raise _malformed("it has a manifest and an index in one, which readers take for different images")
-    if media_type in _INDEX_TYPES:
-        inner = [_mapping(item, "an index") for item in _sequence(document.get("manifests"), "an index: manifests")]
-        chosen = [item for item in inner if _fits(item)]
-        return _oci_image(members, chosen[0], names, depth - 1) if chosen else None
-    if media_type not in _MANIFEST_TYPES:
-        raise ArchiveRefused(f"the archive has a manifest of the kind {media_type!r}; orch loads OCI and docker images")
-    if not _fits(descriptor):
-        return None
-    config = _mapping(document.get("config"), "a manifest: config")
-    layers = []
-    for layer in _sequence(document.get("layers"), "a manifest: layers"):
-        kind = _text(_mapping(layer, "a manifest: layers[]").get("mediaType"), "a manifest: layers[].mediaType")
-        if ".tar" not in kind or "nondistributable" in kind or "foreign" in kind:
-            raise ArchiveRefused(
-                f"the archive has a layer of the kind {kind!r}, which orch does not unpack; convert it"
-            )
-        layers.append(_LayerBlob(members.blob_name(layer), _text(layer.get("digest"), "layers[].digest")))
-    return _ArchivedImage(members.blob(config), raw, tuple(layers), names)
+    """The best image for this node. An index may list platforms that were not saved."""
 
+    def fetch(entry: manifests.Descriptor) -> bytes | None:
+        return members.blob(entry.digest, entry.size_bytes) if members.blob_name(entry.digest) in members else None
 
-def _fits(descriptor: Mapping[str, Any]) -> bool:
-    """Whether a manifest is for this machine; one that names no platform is decided by its config."""
-    wanted = _mapping(descriptor.get("platform"), "platform")
-    return not wanted or (wanted.get("os"), wanted.get("architecture")) == ("linux", host_architecture())
+    accepted = accepted_platforms()
+    foreign = None
+    for raw, manifest in manifests.search(index, accepted, fetch):
+        if members.blob_name(manifest.config.digest) not in members:
+            continue
+        layers = tuple(_LayerBlob(members.blob_name(one.digest, one.size_bytes), one.digest) for one in manifest.layers)
+        image = _ArchivedImage(members.blob(manifest.config.digest, manifest.config.size_bytes), raw, layers, names)
+        if is_accepted(read_config(image.config_raw).config, accepted):
+            return image
+        foreign = foreign or image
+    return foreign
 
 
 def _names_of(descriptor: Mapping[str, Any]) -> tuple[reference.Reference, ...]:
@@ -313,19 +283,18 @@ class _Members:
                 )
         return b"".join(parts)
 
-    def blob_name(self, descriptor: Mapping[str, Any]) -> str:
-        name = "blobs/sha256/" + digests.hex_of(_text(descriptor.get("digest"), "a descriptor: digest"))
-        size = descriptor.get("size")
+    def blob_name(self, digest: str, size: int | None = None) -> str:
+        name = "blobs/sha256/" + digests.hex_of(digest)
         if name in self._places and size is not None and self._places[name][1] != size:
             raise DigestMismatch(
                 f"the archive's {name} has another size than its descriptor says; copy the archive again"
             )
         return name
 
-    def blob(self, descriptor: Mapping[str, Any]) -> bytes:
-        name = self.blob_name(descriptor)
+    def blob(self, digest: str, size: int | None = None) -> bytes:
+        name = self.blob_name(digest, size)
         raw = self.document(name)
-        if digests.of_bytes(raw) != descriptor["digest"]:
+        if digests.of_bytes(raw) != digest:
             raise DigestMismatch(f"the archive's {name} does not have the digest of its name; copy the archive again")
         return raw
 

@@ -45,9 +45,6 @@ class ArchiveLimits:
     document_bytes: int = 4 * MEBIBYTE
     """One JSON document (manifest, config, index), the distribution specification's advice for manifests."""
 
-    index_depth: int = 16
-    """Nesting of OCI indexes within indexes."""
-
     index_documents: int = 64
     """Indexes and manifests that are read to find the image for one platform."""
 

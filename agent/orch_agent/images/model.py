@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orch_agent.images.errors import ArchiveRefused
+from orch_proto.platforms import ImagePlatform
 
 NANOSECONDS = 1_000_000_000
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
@@ -49,6 +50,11 @@ class ImageConfig:
     author: str = ""
     on_build: tuple[str, ...] = ()
     """Instructions for builds that begin from this image (docker's ONBUILD)."""
+
+    @property
+    def platform(self) -> ImagePlatform:
+        """The platform that the image is built for."""
+        return ImagePlatform.of(self.os, self.architecture, self.variant)
 
     @property
     def command(self) -> tuple[str, ...]:

@@ -4,21 +4,22 @@ A deploy pins `registry/name@sha256:…`. The digest names an index or a manifes
 names its layers. Who gets an image from another node follows that chain, and needs to believe nobody.
 """
 
-from collections.abc import Collection
+import contextlib
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from orch_agent.images import digests
-from orch_agent.images.errors import DigestMismatch
+from orch_agent.images.errors import ArchiveRefused, DigestMismatch
 from orch_agent.images.reference import Reference
 from orch_agent.images.registry import manifests
 from orch_agent.images.registry.manifests import Manifest
 
 
 def leading_to(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]:
-    """The documents that lead to an image on this machine, its manifest first; others are left out.
+    """The documents that lead to an image, its manifest first; others are left out.
 
     Raises:
-        ArchiveRefused: one is malformed, or has nothing for this machine.
+        ArchiveRefused: one is malformed.
     """
     targets = {digests.of_bytes(raw): manifests.read(raw, "") for raw in documents}
     by_digest = {digests.of_bytes(raw): raw for raw in documents}
@@ -27,7 +28,7 @@ def leading_to(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]
         found += [
             key
             for key, read in targets.items()
-            if key not in found and not isinstance(read, Manifest) and read.digest in found
+            if key not in found and not isinstance(read, Manifest) and any(one.digest in found for one in read.entries)
         ]
     return tuple(by_digest[key] for key in found)
 
@@ -41,5 +42,26 @@ def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...
     known = [digests.of_bytes(raw) for raw in documents]
     if name.digest and name.digest not in known:
         raise DigestMismatch(f"what was sent for {name.familiar} is not what its digest names; look at that node")
-    # An index says more than the manifest that it leads this machine to, which is found by its own digest anyway.
-    return tuple(replace(name, tag=None, digest=digest) for digest in known[1:] or known)
+    # Only the outermost index is valid for all platforms.
+    listed = {digest for raw in documents for digest in _listed(raw)}
+    named = [digest for digest in known if digest not in listed or (digest == name.digest != known[0])]
+    return tuple(replace(name, tag=None, digest=digest) for digest in named)
+
+
+def nested_indexes(roots: Collection[str], find_blob: Callable[[str], bytes | None]) -> set[str]:
+    """The digests of the stored indexes among `roots` and below them."""
+    found: set[str] = set()
+    pending = list(roots)
+    while pending:
+        digest = pending.pop()
+        if digest not in found and (raw := find_blob(digest)) and (listed := _listed(raw)):
+            found.add(digest)
+            pending += listed
+    return found
+
+
+def _listed(raw: bytes) -> list[str]:
+    with contextlib.suppress(ArchiveRefused):
+        if isinstance(index := manifests.read(raw, ""), manifests.ImageIndex):
+            return [entry.digest for entry in index.entries]
+    return []

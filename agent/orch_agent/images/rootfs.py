@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from orch_agent.build.changes import apply_changes
-from orch_agent.images.archive import host_architecture
 from orch_agent.images.clock import timestamp
+from orch_agent.images.host_platform import parse_platform
 from orch_agent.images.layers import LayerStore
 from orch_agent.images.limits import UnpackLimits
 from orch_agent.images.model import ConfigDocument, HistoryEntry, ImageConfig
@@ -23,7 +23,7 @@ def import_rootfs(
         ArchiveRefused: the tar is malformed, hostile or too large.
         DockerfileError: a change is not one of the instructions that only set configuration.
     """
-    config = apply_changes(ImageConfig(env=(DEFAULT_PATH,), architecture=host_architecture()), changes)
+    config = apply_changes(ImageConfig(env=(DEFAULT_PATH,), architecture=parse_platform().architecture), changes)
     if isinstance(tar, Path):
         with tar.open("rb") as file:
             layer = layers.unpack_rootfs(file, limits=limits)

@@ -148,9 +148,14 @@ class ImageStore:
     def origins_raw(self, image: ImageInfo) -> tuple[bytes, ...]:
         """What registries know the image by, as far as it is kept: its manifest, and indexes that led to it."""
         known = {image.manifest_digest, *(name.partition("@")[2] for name in image.references)} - {""}
-        return tuple(
-            self._read_blob(digest) for digest in sorted(known) if (self._blobs / digests.hex_of(digest)).exists()
-        )
+        known |= origin.nested_indexes(known, self.find_blob)
+        return tuple(filter(None, map(self.find_blob, sorted(known))))
+
+    def find_blob(self, digest: str) -> bytes | None:
+        """A stored config, manifest or index; None if it is missing or damaged."""
+        with contextlib.suppress(StoreCorrupt):
+            return self._read_blob(digest)
+        return None
 
     def mark_used(self, image_id: str) -> None:
         """Note that the image is used now: what was used the longest time ago goes first when the disk is full."""
@@ -380,7 +385,8 @@ class ImageStore:
         kept_blobs = {
             digests.hex_of(digest) for e in table.images.values() for digest in (e.id, e.manifest_digest) if digest
         }
-        kept_blobs |= {name.rpartition("@sha256:")[2] for name in table.references if "@" in name}
+        named = {name.partition("@")[2] for name in table.references if "@sha256:" in name}
+        kept_blobs |= set(map(digests.hex_of, named | origin.nested_indexes(named, self.find_blob)))
         for blob in self._blobs.iterdir():
             if blob.name not in kept_blobs:
                 blob.unlink()

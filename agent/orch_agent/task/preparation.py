@@ -15,6 +15,7 @@ from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.host_ports import describe, try_ports
 from orch_agent.images.errors import ImageError, ImageNotFound
 from orch_agent.images.model import ImageConfig, ImageInfo
+from orch_agent.images.selection import select
 from orch_agent.images.snapshots import Snapshots
 from orch_agent.images.store import ImageStore
 from orch_agent.mount_points import MountPoints
@@ -24,6 +25,7 @@ from orch_agent.runtime import ContainerRequest
 from orch_agent.task import files, mounts, process
 from orch_agent.task.container_config import container_config, user_of
 from orch_agent.task.health import HealthPlan, plan_health
+from orch_agent.task.image_platform import task_platform
 from orch_agent.task.needs import Needs, needs_of
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.task.record import Records
@@ -148,7 +150,7 @@ class Preparation:
         records: Records,
         log_folder: Path,
         host_gateway: str,
-        pull: Callable[[str, calls.RegistryLogin | None], Awaitable[None]],
+        pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
         fetch: Callable[[str, str], Awaitable[None]],
         policies: Collection[str] = (),
         own_folders: Collection[str] = (),
@@ -243,7 +245,7 @@ class Preparation:
         try:
             check_policy(task, self._policies, self._node, self._own_folders)
             try:
-                await asyncio.to_thread(self._images.resolve, wanted)
+                await asyncio.to_thread(select, self._images, wanted, task_platform(task), best_only=True)
             except ImageNotFound:
                 if is_local:
                     await self._fetch(spec.image, wanted)
@@ -256,8 +258,11 @@ class Preparation:
         """From the registry; if that fails, what is pinned by a digest from a node that has it."""
         name = task.spec.container.image
         try:
-            await self._pull(wanted, login_of(name, task.stack_id, self._held().secrets.values()))
+            await self._pull(wanted, login_of(name, task.stack_id, self._held().secrets.values()), task_platform(task))
         except ImageError as error:
+            with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do
+                await asyncio.to_thread(select, self._images, wanted, task_platform(task))
+                return
             if "@" not in wanted:
                 raise
             try:
@@ -295,7 +300,7 @@ class Preparation:
     def _resolve(self, task: objects.Task) -> ImageInfo:
         spec = task.spec.container
         try:
-            return self._images.resolve(spec.image_digest or spec.image)
+            return select(self._images, spec.image_digest or spec.image, task_platform(task))
         except ImageError as error:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 

@@ -29,7 +29,7 @@ OPTIONS: tuple[tuple[tuple[str, ...], str, str, str, tuple[str, ...]], ...] = (
     ),
     (("--target",), TEXT, "STAGE", "build up to this stage", ()),
     (("--network",), TEXT, "MODE", "of RUN: default, host, none", ("default", "host", "none")),
-    (("--platform",), TEXT, "OS/ARCH", "must be the node's own", ()),
+    (("--platform",), TEXT, "OS/ARCH", "target platform; the default is the node's own", ()),
     (("--no-cache",), SWITCH, "", "run every step", ()),
     (("--no-cache-filter",), LIST, "STAGE", "run every step of this stage; repeat for more", ()),
     (("--cache-from",), LIST, "IMAGE", "use the steps of this image, here or in its registry, as a cache", ()),

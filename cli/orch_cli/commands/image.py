@@ -167,6 +167,9 @@ def _configure_pull(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="NAME[:TAG|@DIGEST]")
     parser.add_argument("-q", "--quiet", action="store_true", help="print the name alone")
     parser.add_argument("--node", default="", metavar="NODE", help="to this node; else to the manager's own")
+    parser.add_argument(
+        "--platform", default="", metavar="OS/ARCH[/VARIANT]", help="default: the best one that the node runs"
+    )
 
 
 async def _run_pull(arguments: argparse.Namespace) -> int:
@@ -175,7 +178,7 @@ async def _run_pull(arguments: argparse.Namespace) -> int:
 
     if problem := check_reference(arguments.reference):
         raise UsageError(f"{arguments.reference!r} is no name of an image", problem, "write name:tag")
-    call = RelayCall(image_pull=ImagePullCall(reference=arguments.reference))
+    call = RelayCall(image_pull=ImagePullCall(reference=arguments.reference, platform=arguments.platform))
     await _send(arguments, call, iter(()), f"pull {arguments.reference}")
     print(arguments.reference)
     return EXIT_OK

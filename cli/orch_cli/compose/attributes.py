@@ -393,7 +393,7 @@ SERVICE: Final[Table] = {
     "oom_score_adj": yes(),
     "pid": yes(note="host, on nodes that allow it: `orchd --allow host-pid`"),
     "pids_limit": yes(note="as deploy.resources.limits.pids"),
-    "platform": yes(note="os/architecture: the task runs on such nodes only"),
+    "platform": yes(note="os/architecture[/variant]: the image to pull or build; tasks go to nodes that run it"),
     "ports": yes(Shape.LIST | Shape.ENTRIES, children=PORT, merge=Merge.BY_PORT),
     "post_start": yes(Shape.ENTRIES, "run before the task counts as running; one that fails ends it", HOOK),
     "pre_start": later(

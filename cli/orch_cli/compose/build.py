@@ -24,7 +24,7 @@ def read_build(view: View, image: str, root: View, project: Project) -> Build | 
     node = view.get("build")
     always = view.text("pull_policy") == "build"
     if isinstance(node, ScalarNode):
-        return Build(_context(node.text, project), image=image, always=always)
+        return Build(_context(node.text, project), image=image, always=always, platform=view.text("platform"))
     if not isinstance(node, MapNode):
         return None
     table = view.view("build")
@@ -126,7 +126,7 @@ def _build_platform(table: View, service: View) -> str:
         which = built or "the platform of the building node"
         table.warn("platforms", f"only {which} is built", "orch does not build multi-platform images")
         return built
-    return platforms[0] if platforms else ""
+    return platforms[0] if platforms else service.text("platform") or ""
 
 
 def _build_secrets(table: View, project: Project) -> dict[str, bytes]:

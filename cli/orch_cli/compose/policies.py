@@ -11,6 +11,7 @@ from orch_cli.compose.nodes import ScalarNode
 from orch_cli.compose.report import nearest
 from orch_cli.compose.view import View, variable_hint
 from orch_proto import defaults
+from orch_proto.platforms import normal_architecture
 from orch_proto.specs_pb2 import ReplicatedJobMode, ReplicatedMode, ServiceMode
 from orch_proto.types_pb2 import (
     FAILURE_ACTION_CONTINUE,
@@ -57,7 +58,6 @@ _CONSTRAINT_KEYS: Final = (
     "engine.labels.",
 )
 _SPREAD_KEYS: Final = ("node.labels.", "engine.labels.", "node.id", "node.hostname")
-_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "x86-64": "amd64", "armhf": "arm", "armel": "arm"}
 
 
 def read_mode(service: View, deploy: View) -> ServiceMode:
@@ -328,5 +328,5 @@ def _platform(service: View, text: str) -> Platform:
         service.error(
             "platform", f"{text!r} is no platform", "the form is linux/architecture[/variant]", "write linux/amd64"
         )
-    architecture = _ARCHITECTURES.get(parts[1], parts[1])
+    architecture = normal_architecture(parts[1])
     return Platform(os=parts[0], architecture=architecture, variant=parts[2] if len(parts) > 2 else "")

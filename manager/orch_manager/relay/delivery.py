@@ -11,7 +11,6 @@ from orch_manager import tasks as states
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.errands import Errands
-from orch_manager.scheduler.constraints import normal_architecture
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeAnswer
@@ -19,6 +18,7 @@ from orch_proto.dispatcher_pb2 import FetchImagePart, FetchImageRequest, ImageSo
 from orch_proto.image_mounts import all_images
 from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, NodeCall, RelayCall
 from orch_proto.objects_pb2 import Node, Task
+from orch_proto.platforms import can_run, normal_architecture
 from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, Unavailable, from_call_error
@@ -117,10 +117,18 @@ class ImageDelivery:
         asks = self._store.get(Node, request.node_id)
         wanted = normal_architecture(asks.description.platform.architecture) if asks is not None else ""
 
+        preferred = {
+            normal_architecture(platform.architecture)
+            for task in self._store.find(Task, node_id=request.node_id)
+            if task.spec.container.image_digest == request.image_id and states.is_wanted(task)
+            for platform in task.spec.placement.platforms
+        } or {wanted}
+        answers = sorted(answers, key=lambda one: one.result.image_inspect.image.platform.architecture not in preferred)
+
         def is_right(image: ImageSummary) -> bool:
             # To which image a name with a digest leads is checked by who gets it; each kind of machine has its own.
             if "@" in request.image_id:
-                return wanted in ("", normal_architecture(image.platform.architecture))
+                return not wanted or can_run(wanted, image.platform.architecture)
             return image.id == request.image_id
 
         return [

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from orch_proto.objects_pb2 import Node
+from orch_proto.platforms import normal_architecture
 from orch_proto.specs_pb2 import NodeRole
 
 _SYNTAX = re.compile(r"^\s*(?P<key>[A-Za-z0-9_.\-/]+)\s*(?P<operator>==|!=)\s*(?P<value>.+?)\s*$")
 _VALUE = re.compile(r"^[A-Za-z0-9:\-_\s.*()?+\[\]\\^$|/]+$")
 _PLAIN_KEYS = ("node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch")
 _LABEL_PREFIXES = ("node.labels.", "engine.labels.")
-_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386", "i386": "386"}
 
 
 class ConstraintSyntaxError(ValueError):
@@ -44,11 +44,6 @@ class Constraint:
         if self.key == "node.ip":
             return _address_in(node.status.address, self.value)
         return _value_of(node, self.key).casefold() == _normal(self.key, self.value).casefold()
-
-
-def normal_architecture(name: str) -> str:
-    """An architecture under OCI's name: x86_64 is amd64."""
-    return _ARCHITECTURES.get(name.lower(), name.lower())
 
 
 def _normal(key: str, value: str) -> str:

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_manager import tasks as states
-from orch_manager.scheduler.constraints import first_broken, normal_architecture
+from orch_manager.scheduler.constraints import first_broken
 from orch_manager.scheduler.nodes import NodeInfo, host_ports
 from orch_proto import network_needs, privileges
 from orch_proto.objects_pb2 import Node, Task
+from orch_proto.platforms import can_run, normal_architecture
 from orch_proto.published_ports import HostPort, ports_clash
 from orch_proto.volume_drivers import missing_plugin
 
@@ -91,12 +92,12 @@ def _platform(demand: Demand, info: NodeInfo) -> str:
         return ""
     mine = info.node.description.platform
     architecture = normal_architecture(mine.architecture)
-    if demand.image_architecture not in ("", architecture):
+    if not can_run(architecture, demand.image_architecture):
         return f"image is for {demand.image_architecture}"
     if not demand.platforms:
         return ""
     for system, wanted in demand.platforms:
-        if system in ("", mine.os.lower()) and wanted in ("", architecture):
+        if system in ("", mine.os.lower()) and can_run(architecture, wanted):
             return ""
     return "unsupported platform"
 

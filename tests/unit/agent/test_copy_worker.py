@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from orch_agent.containers.copy_worker import CopyFailedError, Destination, Unpacker, base_name, copy_in, copy_out
+from unit.images import archives
 
 WISH: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
 
@@ -191,3 +192,13 @@ def test_extended_attributes_go_with_their_files(root: tuple[Path, int]) -> None
     hostile.seek(0)
     copy_in(descriptor, {**WISH, "path": "/data", "source_name": "f"}, hostile)
     assert os.listxattr(folder / "data/f") == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="new directories belong to root")
+def test_devices_are_skipped_and_parents_are_created(root: tuple[Path, int]) -> None:
+    """An archive may hold device nodes, and need not list its directories."""
+    folder, descriptor = root
+    device = archives.entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
+    raw = archives.tar(device, archives.hardlink("alias", "null"), archives.entry("a/b/c", b"x"))
+    copy_in(descriptor, {**WISH, "path": "/data"}, io.BytesIO(raw))
+    assert sorted(path.name for path in (folder / "data").rglob("*")) == ["a", "b", "c"]

@@ -190,3 +190,10 @@ def test_what_a_build_cannot_have_is_told(build: str, message: str) -> None:
     """Secrets, contexts and entitlements that a build cannot have are errors of the file."""
     found = problems(f"services: {{a: {{build: {build}}}}}\nsecrets: {{ext: {{external: true}}}}\n")
     assert message in found[0]
+
+
+@pytest.mark.parametrize("build", [".", "{context: .}"])
+def test_a_service_is_built_for_its_platform(build: str) -> None:
+    """`platform` is the target of the build in both forms of `build`."""
+    loaded = load(f"services: {{a: {{platform: linux/386, build: {build}}}}}")
+    assert loaded.builds[0].options["platform"] == "linux/386"

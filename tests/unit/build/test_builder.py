@@ -15,6 +15,7 @@ from orch_agent.build.runner import Output, StepCommand
 from orch_agent.images.merged import MergedTree, Node
 from orch_agent.images.model import ImageInfo
 from orch_agent.images.store import ImageStore
+from unit.images.archives import entry, folder, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
 
@@ -284,10 +285,36 @@ def test_add_unpacks_local_archives_and_copy_does_not(project: Project, compress
     assert project.node(info, "/add/d/f").status.st_uid == 42
 
 
+def test_add_stays_inside_its_destination(project: Project) -> None:
+    """Links and `..` in an archive are resolved inside the destination, and devices are skipped."""
+    device = entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
+    (project.folder / "data").write_bytes(tar(entry("../../a"), symlink("l", "/"), entry("l/b"), device))
+    info = project.build("FROM scratch\nADD data /to/\n")
+    assert project.paths(info) == ["/to/a", "/to/b", "/to/l"]
+
+
+def test_add_keeps_hard_links_and_the_directories_of_the_image(project: Project) -> None:
+    """An archive changes neither the mode of a directory that it only passes through, nor a link to a directory."""
+    (project.folder / "base").write_bytes(tar(folder("tmp", mode=0o1777), folder("usr/bin"), symlink("bin", "usr/bin")))
+    (project.folder / "more").write_bytes(tar(entry("tmp/a"), folder("bin"), hardlink("bin/b", "tmp/a")))
+    info = project.build("FROM scratch\nADD base /\nADD more /\n")
+    assert stat.S_IMODE(project.node(info, "/tmp").status.st_mode) == 0o1777
+    assert project.node(info, "/usr/bin/b").status.st_nlink == 2
+
+
+def test_build_for_another_platform(project: Project) -> None:
+    """The target platform sets the TARGET arguments and the platform of the image."""
+    dockerfile = (
+        "FROM --platform=$BUILDPLATFORM scratch\nARG TARGETARCH TARGETVARIANT\nLABEL t=$TARGETARCH$TARGETVARIANT\n"
+    )
+    config = project.build(dockerfile, platform="linux/arm/v6").config
+    assert (str(config.platform), config.labels) == ("linux/arm/v6", {"t": "armv6"})
+
+
 def test_add_of_a_hostile_archive_is_refused(project: Project) -> None:
-    """An archive that climbs out is refused with the line of ADD, and leaves nothing."""
-    _archive(project.folder / "data", "gz", ("../../evil", "x"))
-    with pytest.raises(BuildError, match=r"Dockerfile:2: .*climbs"):
+    """An archive with a path through a file is refused with the line of ADD, and leaves nothing."""
+    _archive(project.folder / "data", "gz", ("f", "x"), ("f/g", "x"))
+    with pytest.raises(BuildError, match=r"Dockerfile:2: .*not a directory"):
         project.build("FROM scratch\nADD data /\n")
     assert list((project.store.root / "staging").iterdir()) == []
 
@@ -312,7 +339,7 @@ def test_add_of_a_hostile_archive_is_refused(project: Project) -> None:
         ('FROM scratch\nENV A="${B:?is needed}"', "the variable B is not set: is needed"),
         ("FROM scratch\nARG 1A", "'1A' is not a name"),
         ("FROM ${X}", "names no image"),
-        ("FROM --platform=linux/vax scratch", "builds for linux/"),
+        ("FROM --platform=linux/vax scratch", "not a valid Linux platform"),
     ],
 )
 def test_each_mistake_names_its_line_and_keeps_no_image(project: Project, dockerfile: str, message: str) -> None:

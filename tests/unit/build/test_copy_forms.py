@@ -385,12 +385,12 @@ def test_the_source_date_makes_images_equal(tmp_path: Path) -> None:
 
 
 def test_labels_names_and_platform_of_the_caller(project: Project) -> None:
-    """Labels of the caller win over the Dockerfile's, every name is given at once, another platform is refused."""
+    """Labels of the caller win over the Dockerfile's, every name is given at once, a Windows target is refused."""
     info = project.build("FROM scratch\nLABEL a=1 b=2\n", tag="x:1", tags=["y:2"], labels={"a": "9"})
     assert dict(info.config.labels) == {"a": "9", "b": "2"}
     assert info.references == ("x:1", "y:2")
-    with pytest.raises(BuildError, match=r"--platform=linux/s390x: this node builds for linux/"):
-        project.build("FROM scratch\n", platform="linux/s390x")
+    with pytest.raises(BuildError, match=r"--platform: 'windows/amd64' is not a valid Linux platform"):
+        project.build("FROM scratch\n", platform="windows/amd64")
     with pytest.raises(BuildError, match=r"--network=mine is unknown"):
         project.build("FROM scratch\n", run=RunSettings(network="mine"))
 
@@ -400,7 +400,7 @@ def test_an_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) 
     project.write("f")
     asked: list[str] = []
 
-    def fetch(name: str) -> None:
+    def fetch(name: str, _platform: str) -> None:
         asked.append(name)
         (tmp_path / "other").mkdir()
         (tmp_path / "other/Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /made\n")

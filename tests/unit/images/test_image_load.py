@@ -144,7 +144,7 @@ def test_a_layer_that_the_config_does_not_name_is_refused(store: ImageStore) -> 
         docker_save(([BASE], ["web"]), config=config_of([BASE, TOP])),
         docker_save(([BASE], ["web"]), config=config_of([BASE]).replace(b'"linux"', b'"windows"')),
         docker_save(([BASE], ["web"]), config=config_of([BASE], Env="A=1")),
-        docker_save(([tar(entry("../x", b"y"))], ["web"])),
+        docker_save(([tar(entry("x", b"y"), entry("x/y"))], ["web"])),
         docker_save(([BASE], ["web"]))[:3000],
         gzip.compress(docker_save(([BASE], ["web"])))[:200],
     ],

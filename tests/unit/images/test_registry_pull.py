@@ -215,14 +215,14 @@ def test_content_of_another_size_than_promised_is_refused(tmp_path: Path, bad: B
     [
         ({"manifests": []}, "manifest and an index in one"),
         ({"config": {"mediaType": "application/vnd.cncf.helm.config.v1+json"}}, "is no image"),
-        ({"layers": {"mediaType": "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip"}}, "does not unpack"),
-        ({"layers": {"mediaType": "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"}}, "does not unpack"),
+        ({"layers": {"mediaType": "application/vnd.oci.image.layer.v1.tar+gzip+encrypted"}}, "does not unpack"),
+        ({"layers": {"mediaType": "application/vnd.in-toto+json"}}, "does not unpack"),
     ],
 )
 def test_what_only_looks_like_an_image_is_refused(
     store: ImageStore, bad: BadRegistry, change: dict[str, Any], message: str
 ) -> None:
-    """Documents of two meanings, other content than images, layers that stand elsewhere."""
+    """Documents of two meanings, other content than images, encrypted layers."""
     content = image(layers())
     document = json.loads(content.manifest)
     for key, value in change.items():
@@ -448,4 +448,4 @@ def read_manifest(change: dict[str, object], kind: str) -> None:
     for document in (change, {**json.loads(some_manifest().manifest), **change}):
         with suppress(ImageError):
             found = manifests.read(json.dumps(document).encode(), kind)
-            assert isinstance(found, manifests.Manifest | manifests.Descriptor)
+            assert isinstance(found, manifests.Manifest | manifests.ImageIndex)

@@ -119,7 +119,7 @@ def test_an_image_for_one_kind_of_machine_runs_there_alone() -> None:
     arm = node("a")
     arm.description.platform.architecture = "aarch64"
     task = pending("1")
-    for architecture, there in (("arm64", "a"), ("amd64", "b"), ("", "a"), ("riscv64", "")):
+    for architecture, there in (("arm64", "a"), ("amd64", "b"), ("", "a"), ("riscv64", ""), ("386", "b"), ("arm", "a")):
         task.spec.placement.image_architecture = architecture
         assert where([task], cluster(arm, node("b", memory_mib=1))) == {there: 1}
 

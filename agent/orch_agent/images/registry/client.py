@@ -266,7 +266,13 @@ class RegistryClient:
             # A vanity domain redirects to the real registry. That host gets an anonymous token, never the login.
             let_go(answer)
             other = replace(endpoint, url=by)
-            proof = _proof(f"Bearer {self._token(other, bearer.parameters, None)}")
+            try:
+                proof = _proof(f"Bearer {self._token(other, bearer.parameters, None)}")
+            except NotInRegistry as error:
+                raise RegistryDenied(
+                    f"the registry {self._name.registry} redirects to {urlsplit(by).netloc}, which requires a login; "
+                    "logins are not forwarded, so log in to that registry and use the image's name there"
+                ) from error
             answer, _ = self._send(other, method, by, {**headers, **proof}, body=body, may_end=may_end)
         if answer.status in good:
             return answer

@@ -4,14 +4,14 @@ Sources: OCI image specification 1.1, manifest.md and image-index.md; Docker's i
 """
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from orch_agent.images import digests
-from orch_agent.images.archive import host_architecture
 from orch_agent.images.errors import ArchiveRefused, LimitExceeded
 from orch_agent.images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS
+from orch_proto.platforms import ImagePlatform
 
 INDEX_TYPES = (
     "application/vnd.oci.image.index.v1+json",
@@ -21,7 +21,10 @@ MANIFEST_TYPES = (
     "application/vnd.oci.image.manifest.v1+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 )
+#: Types that say nothing about the content. Old Docker versions and static file servers use them.
+_GENERIC_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/json", "text/plain", "text/html")
 _CONFIG_TYPES = (
+    *_GENERIC_TYPES,
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
 )
@@ -37,6 +40,8 @@ class Descriptor:
     digest: str
     size_bytes: int
     media_type: str
+    #: Set for entries of an index that name one.
+    platform: ImagePlatform | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,15 +52,26 @@ class Manifest:
     layers: tuple[Descriptor, ...]
 
 
-def read(raw: bytes, media_type: str) -> Manifest | Descriptor:
-    """A manifest, or what an index has for this machine.
+@dataclass(frozen=True, slots=True)
+class ImageIndex:
+    """A list of manifests and nested indexes."""
+
+    entries: tuple[Descriptor, ...]
+
+
+class NotAnImage(ArchiveRefused):
+    """Raised for the manifest of an artifact, such as a signature or a Helm chart."""
+
+
+def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
+    """Parse a manifest or an index.
 
     Args:
         raw: the document.
         media_type: as the registry named it; the document's own word counts first.
 
     Raises:
-        ArchiveRefused: it is malformed, of an unknown kind, or has nothing for this machine.
+        ArchiveRefused: it is malformed, or of an unknown kind.
     """
     try:
         document = json.loads(raw)
@@ -63,11 +79,13 @@ def read(raw: bytes, media_type: str) -> Manifest | Descriptor:
         raise _malformed(f"it is not JSON ({error})") from error
     if not isinstance(document, dict):
         raise _malformed("it is not an object")
-    kind = document.get("mediaType") or media_type.partition(";")[0].strip() or _kind_by_shape(document)
+    kind = document.get("mediaType") or media_type.partition(";")[0].strip()
+    if kind in _GENERIC_TYPES:
+        kind = _kind_by_shape(document)
     if "manifests" in document and ("layers" in document or "config" in document):
         raise _malformed("it is a manifest and an index in one, which readers take for different images")
     if kind in INDEX_TYPES:
-        return _choose(document)
+        return _index(document)
     if kind in MANIFEST_TYPES:
         return _manifest(document)
     if str(kind).startswith(_SCHEMA_1) or document.get("schemaVersion") == 1:
@@ -75,32 +93,83 @@ def read(raw: bytes, media_type: str) -> Manifest | Descriptor:
     raise ArchiveRefused(f"the manifest is of the kind {str(kind)[:100]!r}; orch takes images of OCI and docker")
 
 
+def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> list[Descriptor]:
+    """The entries for the accepted platforms, best first.
+
+    Entries without a platform, such as nested indexes, come after the preferred architecture and before 32-bit ones.
+    """
+    preferred = sum(one.architecture == accepted[0].architecture for one in accepted)
+    order = (*accepted[:preferred], None, *accepted[preferred:])
+    return [entry for platform in order for entry in entries if entry.platform == platform]
+
+
+def search(
+    index: ImageIndex, accepted: Sequence[ImagePlatform], fetch: Callable[[Descriptor], bytes | None]
+) -> Iterator[tuple[bytes, Manifest]]:
+    """Yield the image manifests for the accepted platforms, best first, each with its bytes.
+
+    Args:
+        index: where the search starts. Nested indexes are searched too.
+        accepted: platforms, best first.
+        fetch: returns the verified document of an entry, or None to skip it.
+
+    Raises:
+        ArchiveRefused: a document is malformed, or there are too many.
+    """
+    pending = list(index.entries)
+    for _ in range(DEFAULT_ARCHIVE_LIMITS.index_documents):
+        pending = ranked(pending, accepted)
+        if not pending:
+            return
+        entry = pending.pop(0)
+        raw = fetch(entry)
+        if raw is None:
+            continue
+        try:
+            found = read(raw, entry.media_type)
+        except NotAnImage:
+            continue
+        if isinstance(found, Manifest):
+            yield raw, found
+        else:
+            pending[:0] = found.entries
+    raise LimitExceeded("the image's indexes are nested too deeply; create the image again with a flat index")
+
+
+def index_entry(value: object) -> Descriptor | None:
+    """Parse an entry of an index. Returns None for unknown media types, which image-index.md says to ignore.
+
+    Raises:
+        ArchiveRefused: it is malformed.
+    """
+    if not isinstance(value, dict):
+        raise _malformed("a descriptor is not an object")
+    if value.get("mediaType", "") not in (*INDEX_TYPES, *MANIFEST_TYPES, *_GENERIC_TYPES):
+        return None
+    entry = _descriptor(value, DEFAULT_ARCHIVE_LIMITS.document_bytes)
+    platform = value.get("platform")
+    if not isinstance(platform, dict) or not platform.get("architecture"):
+        return entry
+    fields = (str(platform.get(key) or "") for key in ("os", "architecture", "variant"))
+    return replace(entry, platform=ImagePlatform.of(*fields))
+
+
 def _kind_by_shape(document: Mapping[str, Any]) -> str:
     """OCI documents need not say what they are."""
-    if document.get("schemaVersion") != _SCHEMA_VERSION:
+    if document.get("schemaVersion", _SCHEMA_VERSION) != _SCHEMA_VERSION:
         return ""
-    return INDEX_TYPES[0] if "manifests" in document else MANIFEST_TYPES[0] if "layers" in document else ""
+    return INDEX_TYPES[0] if "manifests" in document else MANIFEST_TYPES[0] if "config" in document else ""
 
 
-def _choose(document: Mapping[str, Any]) -> Descriptor:
+def _index(document: Mapping[str, Any]) -> ImageIndex:
     entries = document.get("manifests")
     if not isinstance(entries, list) or len(entries) > _INDEX_ENTRIES:
         raise _malformed(f"an index without a list of at most {_INDEX_ENTRIES} manifests")
-    offered: list[str] = []
-    for entry in entries:
-        platform = entry.get("platform") if isinstance(entry, dict) else None
-        platform = platform if isinstance(platform, dict) else {}
-        if not platform or (platform.get("os"), platform.get("architecture")) == ("linux", host_architecture()):
-            return _descriptor(entry, DEFAULT_ARCHIVE_LIMITS.document_bytes)
-        offered.append(f"{platform.get('os')}/{platform.get('architecture')}")
-    raise ArchiveRefused(
-        f"the image is not made for linux/{host_architecture()}, which this node is, but for "
-        f"{', '.join(offered)[:200] or 'nothing'}; use another tag"
-    )
+    return ImageIndex(tuple(filter(None, map(index_entry, entries))))
 
 
 def _manifest(document: Mapping[str, Any]) -> Manifest:
-    layers = document.get("layers")
+    layers = document.get("layers") or []  # null in images without layers
     if not isinstance(layers, list):
         raise _malformed("it has no list of layers")
     if len(layers) > DEFAULT_ARCHIVE_LIMITS.layers:
@@ -109,11 +178,12 @@ def _manifest(document: Mapping[str, Any]) -> Manifest:
         )
     read_layers = tuple(_descriptor(layer, DEFAULT_UNPACK_LIMITS.unpacked_bytes) for layer in layers)
     for layer in read_layers:
-        if ".tar" not in layer.media_type or "nondistributable" in layer.media_type or "foreign" in layer.media_type:
-            raise ArchiveRefused(f"the image has a layer of the kind {layer.media_type!r}, which orch does not unpack")
+        is_archive = "tar" in layer.media_type or layer.media_type in _GENERIC_TYPES
+        if not is_archive or layer.media_type.endswith("+encrypted"):
+            raise NotAnImage(f"the image has a layer of the kind {layer.media_type!r}, which orch does not unpack")
     config = _descriptor(document.get("config"), DEFAULT_ARCHIVE_LIMITS.document_bytes)
-    if config.media_type and config.media_type not in _CONFIG_TYPES:
-        raise ArchiveRefused(f"that is no image but content of the kind {config.media_type!r}; use another name or tag")
+    if config.media_type not in _CONFIG_TYPES:
+        raise NotAnImage(f"that is no image but content of the kind {config.media_type!r}; use another name or tag")
     return Manifest(config, read_layers)
 
 

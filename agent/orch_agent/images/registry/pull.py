@@ -8,13 +8,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import BinaryIO
 
 from orch_agent.images import digests, reference
-from orch_agent.images.archive import host_architecture
-from orch_agent.images.errors import ArchiveRefused, ImageNotFound, LimitExceeded
-from orch_agent.images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS
+from orch_agent.images.errors import ArchiveRefused, ImageNotFound
+from orch_agent.images.host_platform import accepted_platforms, is_accepted, parse_platform
+from orch_agent.images.limits import DEFAULT_UNPACK_LIMITS
 from orch_agent.images.model import ImageInfo, read_config
 from orch_agent.images.reference import DEFAULT_TAG, Reference
 from orch_agent.images.registry import credentials, manifests
@@ -72,10 +72,12 @@ def pull(
     login: Login | None = None,
     *,
     on_transfer: OnTransfer | None = None,
+    platform: str = "",
 ) -> ImageInfo:
     """Fetch what a name means in its registry, as far as it is not here, and keep it under that name.
 
     With `login` the registry is shown that, else what this node has for it. `on_transfer` receives byte counts.
+    `platform` selects the image of an index; the default is the best one that this node runs.
 
     Raises:
         InvalidReference: it is no name.
@@ -89,20 +91,17 @@ def pull(
     try:
         progress(f"{wanted.tag or wanted.digest}: Pulling from {wanted.familiar_name}")
         named = client.manifest(wanted.digest or wanted.tag or DEFAULT_TAG)
-        *indexes, document = _documents(client, named)
+        chosen = _choose(client, named, platform)
         names = _names(wanted, named)
-        present = _present(store, wanted, document)
+        present = _present(store, wanted, chosen.manifest_raw)
         with store.ingesting():
-            manifest = manifests.read(document.raw, document.media_type)
-            assert isinstance(manifest, Manifest)
-            config_raw = client.document(manifest.config)
             downloads = Downloads(store.root / "downloads", stop)
             layers = _Layers(
                 wanted.name, store, client, downloads, stop=stop, progress=progress, on_transfer=on_transfer
             )
-            layers.bring(manifest, config_raw)
+            layers.bring(chosen.manifest, chosen.config_raw)
             info = store.register(
-                config_raw, references=names, manifest_raw=document.raw, indexes=[index.raw for index in indexes]
+                chosen.config_raw, references=names, manifest_raw=chosen.manifest_raw, indexes=chosen.indexes
             )
         progress(f"Digest: {named.digest}")
         state = "Image is up to date" if present else "Downloaded newer image"
@@ -114,15 +113,47 @@ def pull(
     return info
 
 
-def _documents(client: RegistryClient, named: Document) -> list[Document]:
-    """From what the name means to this machine's manifest, which is the last."""
-    documents = [named]
-    for _ in range(DEFAULT_ARCHIVE_LIMITS.index_depth):
-        found = manifests.read(documents[-1].raw, documents[-1].media_type)
-        if isinstance(found, Manifest):
-            return documents
-        documents.append(client.manifest(found.digest))
-    raise LimitExceeded("the image's indexes are nested too deeply; push the image again")
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """The image of one platform, with the indexes that were read to find it."""
+
+    manifest: Manifest
+    manifest_raw: bytes
+    config_raw: bytes
+    indexes: tuple[bytes, ...]
+
+
+def _choose(client: RegistryClient, named: Document, platform: str) -> _Choice:
+    """Find the best image for a platform, starting at the manifest or index that a name means."""
+    accepted = accepted_platforms(platform)
+    indexes: dict[bytes, manifests.ImageIndex] = {}
+
+    def fetch(entry: Descriptor) -> bytes:
+        raw = client.manifest(entry.digest).raw
+        with suppress(manifests.NotAnImage):
+            if isinstance(nested := manifests.read(raw, entry.media_type), manifests.ImageIndex):
+                indexes[raw] = nested
+        return raw
+
+    top = manifests.read(named.raw, named.media_type)
+    if isinstance(top, Manifest):
+        candidates = iter([(named.raw, top)])
+    else:
+        indexes[named.raw] = top
+        candidates = manifests.search(top, accepted, fetch)
+    offered = []
+    for raw, manifest in candidates:
+        config_raw = client.document(manifest.config)
+        config = read_config(config_raw).config
+        if is_accepted(config, accepted):
+            return _Choice(manifest, raw, config_raw, tuple(indexes))
+        offered.append(config.platform)
+    offered += [entry.platform for index in indexes.values() for entry in index.entries if entry.platform]
+    names = ", ".join(dict.fromkeys(str(one) for one in offered if one.os != "unknown"))  # without attestations
+    raise ArchiveRefused(
+        f"the image is for {names[:200] or 'no platform'}, not for {parse_platform(platform)}; "
+        "use another tag or another platform"
+    )
 
 
 def _names(wanted: Reference, named: Document) -> tuple[Reference, ...]:
@@ -131,9 +162,9 @@ def _names(wanted: Reference, named: Document) -> tuple[Reference, ...]:
     return (by_digest, wanted) if wanted.digest is None else (by_digest,)
 
 
-def _present(store: ImageStore, wanted: Reference, document: Document) -> bool:
+def _present(store: ImageStore, wanted: Reference, manifest_raw: bytes) -> bool:
     try:
-        return store.resolve(wanted.canonical).manifest_digest == document.digest
+        return store.resolve(wanted.canonical).manifest_digest == digests.of_bytes(manifest_raw)
     except ImageNotFound:
         return False
 
@@ -167,11 +198,6 @@ class _Layers:
             raise ArchiveRefused(
                 f"the image has {len(manifest.layers)} layers but its config names {len(document.diff_ids)}; "
                 "push it again"
-            )
-        if document.config.os != "linux" or document.config.architecture not in ("", host_architecture()):
-            raise ArchiveRefused(
-                f"the image is for {document.config.os}/{document.config.architecture}, this node is "
-                f"linux/{host_architecture()}; use another tag"
             )
         self._downloads.sweep()
         chains = digests.chain_ids(document.diff_ids)

@@ -1,0 +1,16 @@
+"""Which platform of a multi-platform image a task runs."""
+
+from orch_agent.images.host_platform import host_platform
+from orch_proto.objects_pb2 import Task
+from orch_proto.platforms import ImagePlatform, can_run
+
+
+def task_platform(task: Task) -> str:
+    """The service's platform for this node; empty if it names none, or if its image is pinned by id."""
+    pin = task.spec.container.image_digest
+    if pin and "@" not in pin:
+        return ""
+    native = host_platform().architecture
+    named = [ImagePlatform.of(one.os, one.architecture, one.variant) for one in task.spec.placement.platforms]
+    runnable = [one for one in named if one.architecture and can_run(native, one.architecture)]
+    return str(min(runnable, key=lambda one: one.architecture != native)) if runnable else ""

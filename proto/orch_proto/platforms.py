@@ -1,0 +1,85 @@
+"""Platform names, and which platform runs the images of which other.
+
+Sources: OCI image specification, image-index.md, "Platform Variants"; containerd's normalization and matching rules.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+
+#: Other names of architectures, with the variant that they imply.
+_ALIASES = {
+    "x86_64": ("amd64", ""),
+    "x86-64": ("amd64", ""),
+    "aarch64": ("arm64", ""),
+    "i386": ("386", ""),
+    "i686": ("386", ""),
+    "armhf": ("arm", "v7"),
+    "armel": ("arm", "v6"),
+    "armv6l": ("arm", "v6"),
+    "armv7l": ("arm", "v7"),
+    "armv8l": ("arm", "v8"),
+}
+_ARCHITECTURE = re.compile(r"386|amd64|arm(64)?|loong64|mips(64)?(le)?|ppc64(le)?|riscv64|s390x")
+#: Variants, oldest first. Each runs the ones before it. The baselines amd64/v1 and arm64/v8 are written without one.
+_VARIANTS = {
+    "amd64": ("", "v2", "v3", "v4"),
+    "arm": ("v5", "v6", "v7", "v8"),
+    "arm64": ("", "v8.1", "v8.2", "v9"),
+}
+_SYNONYMS = {("amd64", "v1"): "", ("arm64", "v8"): "", ("arm", ""): "v7"}
+_32_BIT = {"amd64": ("386", ""), "arm64": ("arm", "v8")}
+
+
+@dataclass(frozen=True, slots=True)
+class ImagePlatform:
+    """A normalized platform. Create it with `of` or `parse`."""
+
+    os: str
+    architecture: str
+    variant: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.os}/{self.architecture}/{self.variant}".rstrip("/")
+
+    @staticmethod
+    def of(system: str, architecture: str, variant: str = "") -> ImagePlatform:
+        """Normalize the fields of an index entry or an image config."""
+        architecture, implied = _ALIASES.get(architecture.lower(), (architecture.lower(), ""))
+        variant = (f"v{variant}" if variant[:1].isdigit() else variant.lower()).removesuffix(".0") or implied
+        return ImagePlatform(system.lower() or "linux", architecture, _SYNONYMS.get((architecture, variant), variant))
+
+    @staticmethod
+    def parse(text: str) -> ImagePlatform:
+        """Parse `[linux/]ARCHITECTURE[/VARIANT]`.
+
+        Raises:
+            ValueError: the text is not one Linux platform.
+        """
+        match = re.fullmatch(r"(?:linux/)?([\w-]+)(?:/([\w.]+))?", text.lower())
+        if not match or not _ARCHITECTURE.fullmatch(normal_architecture(match[1])):
+            raise ValueError(f"{text!r} is not a valid Linux platform; name one, such as linux/386 or linux/arm/v7")
+        return ImagePlatform.of("linux", match[1], match[2] or "")
+
+    def with_older_variants(self) -> tuple[ImagePlatform, ...]:
+        """This platform and the older variants of its architecture, best first."""
+        known = _VARIANTS.get(self.architecture, ("",))
+        older = known[: known.index(self.variant)] if self.variant in known else known[:1]
+        return (self, *(replace(self, variant=variant) for variant in reversed(older)))
+
+    def runnable(self) -> tuple[ImagePlatform, ...]:
+        """All platforms whose images a machine of this platform runs, best first and 32-bit ones last."""
+        narrow = _32_BIT.get(self.architecture)
+        return self.with_older_variants() + (ImagePlatform(self.os, *narrow).with_older_variants() if narrow else ())
+
+
+def normal_architecture(name: str) -> str:
+    """The OCI name of an architecture: x86_64 is amd64."""
+    return _ALIASES.get(name.lower(), (name.lower(), ""))[0]
+
+
+def can_run(node_architecture: str, image_architecture: str) -> bool:
+    """Whether a node runs images of an architecture. An image that names none runs anywhere."""
+    node = normal_architecture(node_architecture)
+    return normal_architecture(image_architecture) in ("", node, _32_BIT.get(node, ("", ""))[0])

@@ -1,0 +1,121 @@
+"""Pull, load and tasks get the right image of a multi-platform index."""
+
+import io
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_agent.images import host_platform
+from orch_agent.images.errors import ArchiveRefused, ImageNotFound
+from orch_agent.images.model import ImageInfo
+from orch_agent.images.registry.pull import pull
+from orch_agent.images.registry.settings import Settings
+from orch_agent.images.saving import Saving
+from orch_agent.images.selection import select
+from orch_agent.images.store import ImageStore
+from orch_proto.platforms import ImagePlatform, can_run
+from unit.images.archives import OCI_INDEX, OCI_MANIFEST, config_of, digest, entry, tar
+from unit.images.registries import BadRegistry, image
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
+V2_FLAGS = "flags : cx16 lahf_lm popcnt pni sse4_1 sse4_2 ssse3 avx avx512f"
+
+
+@pytest.fixture
+def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[BadRegistry]:
+    """A registry, seen from a node whose CPU supports amd64/v2."""
+    monkeypatch.setattr(host_platform, "host_platform", lambda: host_platform.detect("x86_64", V2_FLAGS))
+    with BadRegistry() as running:
+        yield running
+
+
+def publish(registry: BadRegistry, tree: str | list[Any]) -> dict[str, Any]:
+    """Publish an image for a platform, or an index for a list, under the tag 1. Returns its descriptor."""
+    if isinstance(tree, list):
+        raw = json.dumps({"schemaVersion": 2, "manifests": [publish(registry, one) for one in tree]}).encode()
+        registry.manifests["1"] = registry.manifests[digest(raw)] = (raw, OCI_INDEX)
+        return {"mediaType": OCI_INDEX, "digest": digest(raw), "size": len(raw)}
+    architecture, _, variant = tree.partition("/")
+    platform = {"os": "linux", "architecture": architecture, "variant": variant}
+    layers = [tar(entry("platform", tree.encode()))]
+    content = image(layers, config=json.dumps(json.loads(config_of(layers)) | platform).encode())
+    return {
+        "mediaType": OCI_MANIFEST,
+        "digest": registry.put("1", content),
+        "size": len(content.manifest),
+        "platform": platform,
+    }
+
+
+def pulled(store: ImageStore, registry: BadRegistry, platform: str = "") -> ImageInfo:
+    return pull(store, f"{registry.host}/app:1", lambda _text: None, Settings(), platform=platform)
+
+
+@pytest.mark.parametrize(
+    ("tree", "best"),
+    [
+        (["386", "amd64/v3", "amd64", "amd64/v2"], "amd64/v2"),
+        (["amd64/v4", "386", "amd64/v1"], "amd64"),
+        (["unknown", "arm64", "i386"], "386"),
+        (["386", ["arm64"], ["386"], [[[["x86_64"]]]]], "amd64"),
+        ("386", "386"),
+    ],
+)
+def test_best_supported_image_is_taken(
+    store: ImageStore, registry: BadRegistry, tree: str | list[Any], best: str
+) -> None:
+    """Order and nesting do not matter. Pull, load and the later lookup agree."""
+    top = publish(registry, tree)
+    info = pulled(store, registry)
+    assert str(info.config.platform) == f"linux/{best}"
+    assert select(store, f"{registry.host}/app@{top['digest']}", best_only=True) == info
+    blobs = {*registry.blobs.values(), *(raw for raw, _ in registry.manifests.values())}
+    members = [entry(f"blobs/sha256/{digest(raw)[7:]}", raw) for raw in blobs]
+    layout = tar(entry("index.json", json.dumps({"manifests": [top]}).encode()), *members)
+    assert [one.id for one in store.load(io.BytesIO(layout))] == [info.id]
+
+
+def test_requested_platform(store: ImageStore, registry: BadRegistry) -> None:
+    """A request falls back to older variants, never to another architecture."""
+    publish(registry, ["386", "arm/v5", "arm/v6", "arm/v8"])
+    assert str(pulled(store, registry, "linux/arm").config.platform) == "linux/arm/v6"
+    with pytest.raises(ArchiveRefused, match=r"is for linux/386, .*not for linux/amd64"):
+        pulled(store, registry, "linux/amd64")
+
+
+def test_platforms_of_one_name_coexist(store: ImageStore, registry: BadRegistry, tmp_path: Path) -> None:
+    """A pull for one platform does not change what another gets, and a peer can verify either image."""
+    pin = f"{registry.host}/app@{publish(registry, [['amd64', '386']])['digest']}"
+    narrow = pulled(store, registry, "linux/386")
+    with pytest.raises(ImageNotFound):
+        select(store, pin, best_only=True)
+    with (tmp_path / "archive").open("wb") as archive:
+        Saving(store, archive.write, offline=True).save([pin])
+    peer = ImageStore(tmp_path / "peer", durable=False)
+    peer.accept(tmp_path / "archive", pin, pin)
+    assert select(peer, pin, "linux/386").id == narrow.id
+    wide = pulled(store, registry)
+    for name in (pin, f"{registry.host}/app:1"):
+        assert (select(store, name).id, select(store, name, "linux/386").id) == (wide.id, narrow.id)
+
+
+@pytest.mark.parametrize("config_type", ["application/octet-stream", "application/json", "text/html", ""])
+def test_generic_media_types(store: ImageStore, registry: BadRegistry, config_type: str) -> None:
+    """Old images and static file servers do not name their media types."""
+    manifest = json.loads(registry.manifests[publish(registry, "amd64")["digest"]][0])
+    del manifest["mediaType"]
+    manifest["config"]["mediaType"] = config_type
+    manifest["layers"][0]["mediaType"] = "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip"
+    registry.manifests["1"] = (json.dumps(manifest).encode(), "text/plain; charset=utf-8")
+    assert pulled(store, registry).id == manifest["config"]["digest"]
+
+
+def test_32_bit_images_run_on_their_64_bit_architecture() -> None:
+    """The reverse does not hold, and neither does a mix of families."""
+    assert [can_run("x86_64", name) for name in ("amd64", "i386", "arm", "")] == [True, True, False, True]
+    assert not can_run("386", "amd64")
+    assert ImagePlatform.parse("linux/arm/7") in host_platform.detect("aarch64", "").runnable()
