@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -115,8 +116,9 @@ def test_what_a_stack_builds_is_delivered(apart: Playground, busybox: str) -> No
 
 
 @pytest.mark.long
-def test_the_image_tagged_last_is_deployed(apart: Playground, tmp_path: Path) -> None:
+def test_the_image_tagged_last_is_deployed(apart: Playground, tmp_path: Path, busybox: str) -> None:
     """That holds for metadata-only builds, cached builds, builds on other nodes, tags, loads and deliveries."""
+    build_test_image(replace(apart, folder=tmp_path), Path(busybox))  # an earlier test prunes it
     apart.orch("image", "push", "--to-cluster", "test:1")
 
     def build(value: str, node: str) -> str:
