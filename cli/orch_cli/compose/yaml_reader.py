@@ -111,6 +111,9 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
         mark = getattr(error, "problem_mark", None)
         line = mark.line + 1 if mark is not None else 1
         why = getattr(error, "problem", None) or getattr(error, "reason", None) or "it is nested too deeply"
+        if "nesting depth" in why:  # libyaml scans ahead, so recent versions reach their own limit before ours
+            report.error(Mark(file, line), "", *_TOO_DEEP)
+            return None
         column = f" in column {mark.column + 1}" if mark is not None else ""
         report.error(Mark(file, line), "", "this is not YAML", f"{why}{column}", _syntax_hint(text, line))
         return None
