@@ -133,9 +133,11 @@ def _change_for_other_users(config: dict[str, Any]) -> None:
 
 
 def _spec(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
-    from orch_runtime.config.defaults import default_config  # noqa: PLC0415 -- start-up time of the others
+    from orch_runtime.config.defaults import DEFAULT_CAPABILITIES, default_config  # noqa: PLC0415 -- start-up time
 
-    config = default_config(args=["sh"], env=["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"])
+    # As in runc's template. The supervisor and the routers, which contain these two for tasks, are absent here.
+    capabilities = [name for name in DEFAULT_CAPABILITIES if name not in ("CAP_MKNOD", "CAP_NET_RAW")]
+    config = default_config(args=["sh"], capabilities=capabilities)
     config["process"]["terminal"] = True
     config["root"]["readonly"] = True
     config["hostname"] = "orch"
