@@ -1,9 +1,10 @@
-"""Containers behave as their authors know it from Docker: output, memory kills and health checks."""
+"""Containers behave as their authors know it from Docker: output, memory kills, health checks and files."""
 
 from __future__ import annotations
 
 import os
 import subprocess
+from pathlib import Path
 
 from cluster.playground_driver import ORCH, Playground, wait_for
 from orch_proto import types_pb2 as types
@@ -64,3 +65,31 @@ def test_output_exit_codes_and_health_checks(clean: Playground) -> None:
 
     wait_for(lambda: logs(clean, "--raw", "same_checked")[0].count(b"check") > 12, "more checks than processes")
     assert len(clean.tasks("same_checked")) == 1
+
+
+FILES_STACK = """
+services:
+  app:
+    image: files:1
+    stop_signal: KILL
+    user: "7:8"
+    read_only: true
+    tmpfs: [/run]
+    secrets: [token]
+    configs: [{source: settings, target: /data/settings}]
+secrets:
+  token: {file: CONTENT}
+configs:
+  settings: {file: CONTENT}
+"""
+
+
+def test_the_file_system_looks_as_under_docker(clean: Playground, tmp_path: Path) -> None:
+    """No mount hides a secret or config, a VOLUME may be relative, and /.dockerenv and /etc/mtab exist."""
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nVOLUME /data relative\n")
+    (tmp_path / "content").write_text("visible\n")
+    clean.orch("image", "build", "--tag", "files:1", str(tmp_path))
+    clean.deploy("files", FILES_STACK.replace("CONTENT", str(tmp_path / "content")), "--detach")
+    clean.wait_running("files_app", 1)
+    script = "cat /run/secrets/token /data/settings /.dockerenv; grep -c ' /relative ' /etc/mtab"
+    assert clean.orch("exec", "files_app", "sh", "-ec", script).stdout.split() == ["visible", "visible", "1"]

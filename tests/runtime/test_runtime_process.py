@@ -86,11 +86,11 @@ def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient
 @pytest.mark.parametrize(
     ("user", "identity"),
     [
-        ("web", "uid=1000(web) gid=1001(web) groups=2000(extra)"),
-        ("web:other", "uid=1000(web) gid=3000(other)"),
-        ("1000", "uid=1000(web) gid=1001(web) groups=2000(extra)"),
-        ("4321", "uid=4321 gid=0(root)"),
-        ("4321:5", "uid=4321 gid=5"),
+        ("web", "uid=1000(web) gid=1001(web) groups=1001(web),2000(extra)"),
+        ("web:other", "uid=1000(web) gid=3000(other) groups=3000(other)"),
+        ("1000", "uid=1000(web) gid=1001(web) groups=1001(web),2000(extra)"),
+        ("4321", "uid=4321 gid=0(root) groups=0(root)"),
+        ("4321:5", "uid=4321 gid=5 groups=5"),
     ],
 )
 def test_users(node: RuntimeNode, client: RuntimeClient, user: str, identity: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import marshal
+import posixpath
 import resource
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -45,7 +46,7 @@ def container_config(
     config = default_config(
         args=list(arguments),
         env=process.environment(task, image, node),
-        cwd=spec.working_dir or image.working_dir or "/",
+        cwd=posixpath.join("/", spec.working_dir or image.working_dir or ""),
         hostname=process.hostname(task, node)[:64],
         readonly_rootfs=spec.read_only_root,
         capabilities=capabilities(["ALL"] if spec.privileges.privileged else spec.cap_add, spec.cap_drop),
@@ -77,6 +78,7 @@ def capabilities(added: Sequence[str], dropped: Sequence[str]) -> list[str]:
     """The default set with some added and some dropped; names with and without ``CAP_``, and ``ALL``.
 
     As in Docker, dropping ALL leaves just what is added, and adding ALL leaves all but what is dropped.
+    A capability that is both added and dropped is kept.
     """
     return list(_chosen_capabilities(tuple(added), tuple(dropped)))
 
@@ -85,11 +87,8 @@ def capabilities(added: Sequence[str], dropped: Sequence[str]) -> list[str]:
 def _chosen_capabilities(added: tuple[str, ...], dropped: tuple[str, ...]) -> tuple[str, ...]:
     add = {_capability(name) for name in added}
     drop = {_capability(name) for name in dropped}
-    everything = set(NUMBERS)
     base = set() if "ALL" in drop else set(DEFAULT_CAPABILITIES)
-    if "ALL" in add:
-        base = everything
-    chosen = (base | (add - {"ALL"})) - (drop - {"ALL"})
+    chosen = set(NUMBERS) - drop if "ALL" in add else (base - drop) | add
     return tuple(sorted(chosen, key=lambda name: NUMBERS[name]))
 
 

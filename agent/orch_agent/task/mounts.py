@@ -44,6 +44,15 @@ def bind_file(bind: BindFile) -> OciMount:
     }
 
 
+def with_files(mounts: Sequence[OciMount], files: Sequence[BindFile]) -> tuple[OciMount, ...]:
+    """All mounts of a task in order. Files come last, so that no volume or tmpfs hides a secret or config.
+
+    A mount at the very path of a file, such as /etc/hosts, replaces that file.
+    """
+    taken = {mount["destination"] for mount in mounts}
+    return (*mounts, *(bind_file(file) for file in files if file.target not in taken))
+
+
 def anonymous_name(task_id: str, target: str) -> str:
     """The name of the volume that stands for an unnamed one of a task; the same each time it is asked for."""
     return f"{anonymous_prefix(task_id)}{zlib.crc32(target.encode()):08x}"
@@ -135,7 +144,7 @@ def make_mounts(
                     types.FAILURE_REASON_MOUNT,
                 )
     for declared in image.config.volumes:
-        target = os.path.normpath(declared)
+        target = os.path.normpath("/" + declared.lstrip("/"))  # Docker accepts `VOLUME data`
         if target not in mounts:
             source = anonymous_name(task.id, target)
             anonymous.append(source)

@@ -26,6 +26,7 @@ from orch_agent.task import files, mounts, process
 from orch_agent.task.container_config import container_config, user_of
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.image_platform import task_platform
+from orch_agent.task.init_layer import write_init_files
 from orch_agent.task.needs import Needs, needs_of
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.task.record import Records
@@ -322,11 +323,12 @@ class Preparation:
         )
         made = mounts.make_mounts(task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted)
         upper, work = self._snapshots.prepare(task.id)
+        write_init_files(upper, lower)
         self.log_path(task.id).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
-            (*map(mounts.bind_file, binds), *made.mounts),
+            mounts.with_files(made.mounts, binds),
         )
 
     def _release_files(self, task: objects.Task) -> None:

@@ -51,7 +51,8 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
     """Return (uid, gid, supplementary gids, home); names are looked up in this root's /etc/passwd and /etc/group.
 
     Docker's rules: a number that /etc/passwd does not know is taken as it is, with gid 0; the supplementary groups come
-    from /etc/group unless a group was given.
+    from /etc/group unless a group was given. They include the primary group,
+    so that a setgid program cannot shed it.
 
     Raises:
         SetupFailed: a name is unknown.
@@ -94,7 +95,7 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
             for entry in known
             if len(entry) >= 4 and member in entry[3].split(",") and _number(entry[2]) >= 0
         ]
-    return uid, gid, groups, home
+    return uid, gid, list(dict.fromkeys([gid, *groups])), home
 
 
 def set_rlimits(rlimits: list[list[int]], warnings: list[str]) -> None:
@@ -111,12 +112,12 @@ def set_rlimits(rlimits: list[list[int]], warnings: list[str]) -> None:
             )
 
 
-def _set_groups(groups: list[int]) -> None:
+def _set_groups(groups: list[int], gid: int) -> None:
     try:
         os.setgroups(groups)
     except PermissionError:
         # Refused though we may: a user namespace of somebody who may not change groups (user_namespaces(7)).
-        if groups or not kernel.effective_capabilities() >> _CAP_SETGID & 1:
+        if set(groups) - {gid} or not kernel.effective_capabilities() >> _CAP_SETGID & 1:
             raise
 
 
@@ -129,7 +130,7 @@ def become(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_cap
         _filter_calls(process)
     masks = process["capabilities"]
     kernel.drop_bounding(masks["bounding"], last_capability)
-    _set_groups(groups)
+    _set_groups(groups, gid)
     os.setresgid(gid, gid, gid)
     if uid != 0:
         kernel.prctl(kernel.PR_SET_KEEPCAPS, 1)

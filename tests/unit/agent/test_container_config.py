@@ -55,6 +55,7 @@ def test_capabilities_are_added_and_dropped() -> None:
     assert set(capabilities([], [])) == set(DEFAULT_CAPABILITIES)
     assert "CAP_NET_ADMIN" in capabilities(["net_admin"], [])
     assert capabilities(["CAP_CHOWN"], ["ALL"]) == ["CAP_CHOWN"]
+    assert "CAP_KILL" in capabilities(["KILL"], ["KILL"])
     assert "CAP_KILL" not in capabilities(["ALL"], ["KILL"])
     with pytest.raises(TaskFailure, match="NET_SPELL"):
         capabilities(["NET_SPELL"], [])
