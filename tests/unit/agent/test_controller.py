@@ -185,7 +185,8 @@ def test_a_task_with_a_health_check_runs_when_it_is_healthy(tmp_path: Path) -> N
         runtime = ScriptedRuntime(probes=[1, 1, 0, 1])
         life = make_life(tmp_path, runtime=runtime, preparation=ScriptedPreparation(health=plan))
         await life.controller.run()
-        assert life.states == ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING", "RUNNING", "FAILED"]
+        assert life.states == ["ACCEPTED", "PREPARING", "READY", "STARTING", "STARTING", "RUNNING", "RUNNING", "FAILED"]
+        assert "waiting for the health check" in life.reported[4].message
         assert life.reported[-2].health.state == types.HEALTH_STATE_UNHEALTHY
         last = life.reported[-1]
         assert last.reason == types.FAILURE_REASON_UNHEALTHY
