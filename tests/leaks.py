@@ -1,7 +1,8 @@
 """What a test may leave behind: a footprint of kernel objects before and after, and how they differ.
 
 In CI nothing else happens on the machine, so the whole host is compared. Elsewhere people do other things while tests
-run, so only what is a playground's own by its name is.
+run, so only what is a playground's own by its name is. Cgroups are always compared by name, because parallel test
+processes share them; in CI, ``tests/run.sh`` compares all cgroups before and after the whole run.
 """
 
 from __future__ import annotations
@@ -63,13 +64,16 @@ def host(layout: Layout) -> Footprint:
     """The footprint on the host: all of it in CI, elsewhere what is named for the playground."""
     marks = (f"orch-{layout.name}", layout.host_link, layout.table)
 
+    def is_marked(name: str) -> bool:
+        return any(mark in name for mark in marks)
+
     def own(name: str) -> bool:
-        return WHOLE_HOST or any(mark in name for mark in marks)
+        return WHOLE_HOST or is_marked(name)
 
     return Footprint(
         mounts=Counter(point for point in _mount_points() if own(point) and point != str(NAMESPACES)),
-        cgroups=Counter(str(folder) for folder in _cgroups() if own(str(folder))),
-        links=Counter(name for name in _names(Path("/sys/class/net")) if own(name)),
+        cgroups=Counter(str(folder) for folder in _cgroups() if is_marked(str(folder))),
+        links=Counter(name for name in links_of(Path(f"/proc/{os.getpid()}/ns/net")) if own(name)),
         namespaces=Counter(name for name in _names(NAMESPACES) if own(name)),
         rules=Counter(line for line in _ruleset(["nft"]) if own(line)),
         processes=Counter(line for line in _command_lines() if f"/orch-{layout.name}/" in line),

@@ -320,10 +320,15 @@ class Playground:
 
 def on_node(place: NodePlace, make: Callable[[], T]) -> T:
     """Calls a function in a node's network: sockets that it makes belong to the node for ever."""
+    return in_network_namespace(place.namespace_path, make)
+
+
+def in_network_namespace(path: Path, make: Callable[[], T]) -> T:
+    """Calls a function in a network namespace. Sockets that it creates stay in that namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def inside() -> T:
-        with place.namespace_path.open("rb") as handle:
+        with path.open("rb") as handle:
             # Of this thread alone, which ends afterwards.
             assert libc.setns(handle.fileno(), _CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
         return make()

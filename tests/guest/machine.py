@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _HERE = Path(__file__).resolve().parent
-_KERNELS = Path("/var/cache/orch-tests")
+CACHE = Path("/var/cache/orch-tests")
 _ENDED = re.compile(r"^machine ended with (\d+)$", re.MULTILINE)
 # What programs write goes to memory.
 _INIT = """#!/bin/sh
@@ -39,7 +39,7 @@ busybox poweroff -f
 def kernel() -> Path:
     """Where ``build-kernel.sh`` leaves the kernel of the present configuration."""
     digest = hashlib.sha256((_HERE / "kernel.config").read_bytes()).hexdigest()
-    return _KERNELS / f"linux-{digest[:12]}"
+    return CACHE / f"linux-{digest[:12]}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# Runs a command in new network and mount namespaces. Needs root.
+#
+#   tests/isolated.sh .venv/bin/pytest tests/cluster/test_stack.py
+#
+# No packet can leave, and runs in parallel do not see each other's ports, links, firewall rules and mounts.
+set -euo pipefail
+export PATH="$PATH:/usr/sbin:/sbin"
+
+isolate() {
+  mkdir -p /run/netns
+  # sysfs shows the links of the namespace that mounted it. The cgroup mounts wait in /run/netns while it is replaced.
+  mount --move /sys/fs/cgroup /run/netns
+  umount --lazy /sys
+  mount -t sysfs sysfs /sys
+  mount --move /run/netns /sys/fs/cgroup
+  mount -t tmpfs netns /run/netns
+  # Mounts propagate between the namespaces that are created from here on, as on a host with systemd.
+  mount --make-rshared /
+
+  # Hosts have a default route. This one ends at a link with nothing behind it (addresses: RFC 2544).
+  ip link set lo up
+  ip link add eth0 up type veth peer name unplugged
+  ip link set unplugged up
+  ip address add 198.18.0.2/24 dev eth0
+  ip route add default via 198.18.0.1
+}
+
+exec unshare --net --mount --propagation private bash -ec "$(declare -f isolate); isolate; exec \"\$@\"" isolated "$@"
