@@ -2,7 +2,7 @@
 
 In CI nothing else happens on the machine, so the whole host is compared. Elsewhere people do other things while tests
 run, so only what is a playground's own by its name is. Cgroups are always compared by name, because parallel test
-processes share them; in CI, ``tests/run.sh`` compares all cgroups before and after the whole run.
+processes share them; in CI, ``tests/run.sh`` compares orch's cgroups before and after the whole run.
 """
 
 from __future__ import annotations

@@ -10,16 +10,15 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 unset ORCH_VENV
 
-# The first need nothing of the host and share its cores; the others are alone on it, as they look for what they leave behind.
-side_by_side=(tests/unit tests/simulation tests/mutation)
-alone=(tests/runtime tests/runtime_images tests/network tests/cluster tests/guest)
-all_folders=("${side_by_side[@]}" "${alone[@]}")
+unprivileged=(tests/unit tests/simulation tests/mutation)
+privileged=(tests/runtime tests/runtime_images tests/network tests/cluster tests/guest)
+all_folders=("${unprivileged[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=
 given=("$@")
 while [ $# -gt 0 ]; do
   case "$1" in
-    --quick) quick=yes side_by_side=(tests/unit) alone=() ;;
+    --quick) quick=yes unprivileged=(tests/unit) privileged=() ;;
     --long) marks=() ;;
     --) shift; break ;;
     *) printf 'run.sh: unknown option %s: known are --quick, --long and --\n' "$1" >&2; exit 2 ;;
@@ -72,6 +71,18 @@ run_tests() {
   # 5: nothing was chosen here, as with -k the name of a test of the other group.
   [ "$code" = 0 ] || [ "$code" = 5 ] || status=$code
 }
-run_tests "${side_by_side[@]}" "${marks[@]}" --numprocesses 2 --dist worksteal "$@"
-[ ${#alone[@]} = 0 ] || run_tests "${alone[@]}" "${marks[@]}" "$@"
+run_tests "${unprivileged[@]}" "${marks[@]}" --numprocesses 2 --dist worksteal "$@"
+[ -z "$quick" ] || exit "$status"
+
+# Cgroups are the one kind of leak that parallel test processes cannot attribute (tests/leaks.py).
+cgroups() { find /sys/fs/cgroup -type d -path '*orch*' | sort; }
+cgroups_before=$(cgroups)
+# These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
+run_tests "${privileged[@]}" -m "not long" --dist loadfile --tx "3*popen//python=tests/isolated.sh python" "$@"
+# Long tests need all cores, and some download packages.
+[ ${#marks[@]} != 0 ] || run_tests "${privileged[@]}" -m long "$@"
+if [ "${CI:-}" = true ] && ! diff <(echo "$cgroups_before") <(cgroups); then
+  echo 'run.sh: the tests leaked these cgroups' >&2
+  status=1
+fi
 exit "$status"
