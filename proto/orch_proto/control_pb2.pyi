@@ -117,6 +117,7 @@ class ApplyStackRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     IMAGES_TO_BUILD_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     prune: _builtins.bool
@@ -125,6 +126,8 @@ class ApplyStackRequest(_message.Message):
     """Apply only if the stack is still at this version; 0: whatever it is."""
     resolve_image: _builtins.str
     """"always": run the image that the tag names now; "changed": only if the text changed; "never"."""
+    request_id: _builtins.str
+    """Optional and random. A retry has the same id, so that it does not run the stack's jobs again."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
@@ -141,10 +144,11 @@ class ApplyStackRequest(_message.Message):
         if_version: _builtins.int = ...,
         resolve_image: _builtins.str = ...,
         images_to_build: _abc.Iterable[_builtins.str] | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -673,6 +673,7 @@ class Service(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Rises when the spec changes so that tasks must be replaced; tasks carry the one they were made from. A rollback takes the
@@ -692,6 +693,8 @@ class Service(_message.Message):
     """When that deploy was."""
     highest_spec_version: _builtins.int
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
+    deploy_request_id: _builtins.str
+    """Of a job: the ApplyStackRequest.request_id of the last deploy that started a run."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -722,10 +725,11 @@ class Service(_message.Message):
         waits_for: _builtins.str = ...,
         waits_since_unix_ms: _builtins.int = ...,
         highest_spec_version: _builtins.int = ...,
+        deploy_request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015

@@ -217,3 +217,15 @@ async def test_plan(cluster: JobCluster) -> None:
         spec.task.resources.reservations.generic.add(kind="gpu", discrete=gpus)
         (plan,) = (await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=stack(spec)))).placements
         assert (plan.stopped, plan.placed, plan.unplaced) == expected
+
+
+@simulated
+async def test_a_retried_deploy_does_not_repeat_a_job(cluster: JobCluster) -> None:
+    """A client that lost the response sends its request again. Only a new request starts a new run."""
+    for request_id, completions in (("create", 1), ("unchanged", 1), ("changed", 2)):
+        request = ApplyStackRequest(spec=stack(job(completions, completions)), request_id=request_id)
+        for expected in (completions, 0):
+            await cluster.manager.control._stacks.apply(request)
+            await asyncio.sleep(2)
+            assert len(cluster.running()) == expected
+            await cluster.end_programs()

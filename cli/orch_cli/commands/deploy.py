@@ -162,6 +162,7 @@ def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackReq
         author=_author(),
         prune=arguments.prune,
         resolve_image=arguments.resolve_image,
+        request_id=os.urandom(16).hex(),
     )
 
 
@@ -176,7 +177,7 @@ def _author() -> str:
 async def _apply(stub: ControlAsyncStub, request: ApplyStackRequest, deadline: float) -> ApplyStackResponse:
     """Applies the stack; repeats while no manager answers, or the answer was lost with the leader.
 
-    That is safe: the same stack again changes nothing.
+    That is safe: the same stack changes nothing, and the same request id starts no further run of a job.
     """
     import asyncio
 

@@ -123,6 +123,9 @@ class Deployer:
         self._write_stack()
         # Resuming is no new version of the stack: nothing that was asked for has changed.
         self._result.updates += self._resumed
+        for item in (*self._result.creates, *self._result.updates):
+            if isinstance(item, Service) and is_job(item):
+                item.deploy_request_id = self._request.request_id
         return self._result
 
     # ---- the stack itself ----------------------------------------------------------------------------
@@ -293,7 +296,7 @@ class Deployer:
             begin_waiting(fresh, self._now_ms)
             self._result.creates.append(fresh)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, fresh)
-        elif present.spec == spec and self._is_idle_job(present):
+        elif present.spec == spec and self._needs_new_run(present):
             edited = jobs.with_new_run(present, spec, self._now_ms)
             self._resumed.append(edited)
             change = FieldChange(
@@ -329,7 +332,10 @@ class Deployer:
             self._replaced.add(spec.annotations.name)
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
 
-    def _is_idle_job(self, service: Service) -> bool:
+    def _needs_new_run(self, service: Service) -> bool:
+        """Whether an unchanged service is an idle job that no earlier attempt of this request has run."""
+        if self._request.request_id and self._request.request_id == service.deploy_request_id:
+            return False
         return is_job(service) and not jobs.is_under_way(service, self._reader.find(Task, service_id=service.id))
 
     def _check_addresses(self, spec: ServiceSpec) -> None:
