@@ -74,6 +74,7 @@ def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int,
     task.status.timestamp_unix_ms = now_ms
     task.status.message = message
     task.status.error = error
+    task.status.ClearField("unschedulable")
     task.status.term = term
     task.status.applied_by = "manager"
 

@@ -607,6 +607,7 @@ class TaskStatus(_message.Message):
     APPLIED_BY_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
+    UNSCHEDULABLE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -618,6 +619,8 @@ class TaskStatus(_message.Message):
     applied_by: _builtins.str
     """Id of the manager or node that wrote this, and the leader's term when a manager did."""
     term: _builtins.int
+    unschedulable: _builtins.bool
+    """Of a PENDING task that found no node: false while tasks that are stopping may still make room for it."""
     @_builtins.property
     def container(self) -> Global___ContainerStatus: ...
     @_builtins.property
@@ -640,12 +643,15 @@ class TaskStatus(_message.Message):
         applied_by: _builtins.str = ...,
         term: _builtins.int = ...,
         limits: Global___LimitsStatus | None = ...,
+        unschedulable: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "health", b"health", "limits", b"limits"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
+    _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unschedulable) -> _WhichOneofReturnType__unschedulable | None: ...
 
 Global___TaskStatus: _TypeAlias = TaskStatus  # noqa: Y015
 

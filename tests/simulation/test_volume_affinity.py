@@ -7,12 +7,14 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from orch_cli.deploy.convergence import is_unplaced
 from orch_manager import tasks as states
 from orch_manager.control.volume_claims import drop_claims
+from orch_manager.scheduler.volumes import stays_with_volumes
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, PUBLISH_MODE_HOST
 from orch_rpc.errors import FailedPrecondition
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.test_node_failure import DOWN_S, running_cluster
@@ -176,3 +178,34 @@ async def test_running_tasks_get_claims_after_an_upgrade(cluster: SimulatedClust
     await deploy(cluster, database(replicas=0))
     await deploy(cluster, database())
     assert places(cluster) == ["node2"]
+
+
+@simulated
+async def test_a_deploy_recognizes_a_task_that_cannot_reach_its_data(cluster: SimulatedCluster) -> None:
+    """The task counts as unplaced, so that the deploy fails without waiting for its timeout."""
+    await cluster.apply(stack(database(on="node0")))
+    await asyncio.sleep(5)
+    assert is_unplaced(tasks(cluster)[0])
+
+
+@simulated
+async def test_a_deploy_waits_for_room_that_a_stopping_task_holds(cluster: SimulatedCluster) -> None:
+    """With or without a volume, a task that needs its predecessor's host port does not count as unplaced."""
+    for ignore_volume in (False, True):
+        spec = database(on="node2")
+        spec.task.placement.ignore_volume_location = ignore_volume
+        spec.endpoint.ports.add(target_port=80, published_port=8080, mode=PUBLISH_MODE_HOST)
+        await deploy(cluster, spec)
+        spec.task.container.env.append("VERSION=2")
+        await cluster.apply(stack(spec))
+        async with asyncio.timeout(10):
+            while not tasks(cluster)[0].status.HasField("unschedulable"):  # noqa: ASYNC110 - polls in virtual time
+                await asyncio.sleep(0.0005)
+        assert not is_unplaced(tasks(cluster)[0])
+        await cluster.converge()
+
+
+@pytest.mark.parametrize("name", ["d{{- .Task.ID }}", "d{{ (.Node.ID) }}", "d{{ if .Node.Hostname }}x{{ end }}"])
+def test_names_per_task_or_node_do_not_tie_a_task(name: str) -> None:
+    """The placeholder is recognized anywhere in a template action."""
+    assert not stays_with_volumes(database(volume=name).task)

@@ -228,11 +228,11 @@ def _is_verified(task: Task) -> bool:
 
 
 def is_unplaced(task: Task) -> bool:
-    """Whether the scheduler found no node for a task, and said so."""
+    """Whether the scheduler found no node for a task, and no stopping task is about to make room."""
     status = task.status
-    return status.state == TaskState.TASK_STATE_PENDING and (
-        NO_NODE in status.message or NO_NODE in status.error or bool(status.error)
-    )
+    # Older managers do not set the field.
+    unschedulable = status.unschedulable if status.HasField("unschedulable") else NO_NODE in status.message
+    return status.state == TaskState.TASK_STATE_PENDING and (unschedulable or bool(status.error))
 
 
 def _worst(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from orch_manager import tasks as states
-from orch_manager.scheduler.filters import FILTERS, Demand, refusal
+from orch_manager.scheduler.filters import FILTERS, Demand, may_fit_after_stops, refusal
 from orch_manager.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.scheduler.volumes import Claim, local_volumes
 from orch_proto.objects_pb2 import Task
@@ -23,6 +23,8 @@ class Affinity:
     node_ids: tuple[str, ...] = ()
     #: The volumes that cause the restriction.
     volumes: tuple[str, ...] = ()
+    #: The data belongs to other services, so the restriction is the same for all slots that have no claim.
+    is_shared: bool = False
 
 
 class Affinities:
@@ -53,12 +55,16 @@ class Affinities:
             claim for claim in self._shared.values() if not any(rule(demand, infos[claim.node_id]) for rule in _RULES)
         ]
         self._unused = [claim for claim in self._unused if self._is_vacant(infos[claim.node_id])]
-        return _most_complete(shared or self._unused)
+        return replace(_most_complete(shared or self._unused), is_shared=bool(shared))
 
     def waiting_reason(self, task: Task, affinity: Affinity) -> str:
         """Returns why none of the affinity's nodes can take the task now, or an empty string."""
         reasons = [self._obstacle(task, self._nodes.infos[node_id], affinity) for node_id in affinity.node_ids]
         return reasons[0] if reasons and all(reasons) else ""
+
+    def awaits_stop(self, affinity: Affinity) -> bool:
+        """Whether tasks that are stopping may make room on one of the affinity's nodes."""
+        return any(may_fit_after_stops(self._demand, self._nodes.infos[node_id]) for node_id in affinity.node_ids)
 
     def _is_vacant(self, info: NodeInfo) -> bool:
         return not info.by_service.get(self._demand.service_id) and not refusal(self._demand, info)[0]
@@ -71,7 +77,8 @@ class Affinities:
             state = reason if states.node_is_up(info.node) else "down"
             return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
-        if task.desired_state != states.READY and self.has_claim(task) and info.is_stopping_slot_of(task):
+        is_blocked = bool(reason) or task.desired_state != states.READY
+        if is_blocked and self.has_claim(task) and info.is_stopping_slot_of(task):
             return f"{waiting}: the previous task is still stopping"
         return f"{waiting} ({reason}); to start elsewhere without the data, set x-orch.volume: any" if reason else ""
 

@@ -153,6 +153,12 @@ def refusal(demand: Demand, info: NodeInfo) -> tuple[str, str]:
     return "", ""
 
 
+def may_fit_after_stops(demand: Demand, info: NodeInfo) -> bool:
+    """Whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
+    lasting = (check for _, check in FILTERS if check not in (_resources, _host_ports))
+    return info.has_stopping_tasks and not any(check(demand, info) for check in lasting)
+
+
 def meets_placement(demand: Demand, node: Node) -> bool:
     """Whether a node meets the constraints and platforms of a demand, whatever runs on it."""
     info = NodeInfo(node)

@@ -109,11 +109,14 @@ class Scheduler:
                 workspace.put(edited)
                 continue
             self._unplaced[placement.task.id] = None
-            if placement.task.status.message != placement.reason:
+            status, unschedulable = placement.task.status, not placement.awaits_stop
+            # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
+            if status.message != placement.reason or (unschedulable and not status.unschedulable):
                 edited = workspace.edit(placement.task)
                 states.set_status(
                     edited, states.PENDING, placement.reason, now_ms=workspace.now_ms, term=workspace.term
                 )
+                edited.status.unschedulable = unschedulable
                 workspace.put(edited)
         self._on_round(time.perf_counter() - started, outcome.filtered)
         return None

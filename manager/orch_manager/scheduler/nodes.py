@@ -97,6 +97,11 @@ class NodeInfo:
             return False
         return len(times) == defaults.FAULTY_NODE_FAILURES and times[0] >= now_ms - defaults.FAULTY_NODE_WINDOW_MS
 
+    @property
+    def has_stopping_tasks(self) -> bool:
+        """Whether tasks that were told to stop still hold resources and ports here."""
+        return len(self._held) > self.total
+
     def is_stopping_slot_of(self, task: Task) -> bool:
         """Whether an earlier task of the same slot was told to stop here and has not ended yet."""
         return any(

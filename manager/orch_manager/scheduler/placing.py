@@ -8,13 +8,13 @@ spreads over its branches first (SwarmKit: manager/scheduler/scheduler.go, decis
 from __future__ import annotations
 
 import heapq
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from orch_manager.scheduler.affinity import Affinities
 from orch_manager.scheduler.constraints import preference_value
-from orch_manager.scheduler.filters import Demand, explain, refusal, refusal_after_placing
+from orch_manager.scheduler.filters import Demand, explain, may_fit_after_stops, refusal, refusal_after_placing
 from orch_manager.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.scheduler.volumes import local_volumes, stays_with_volumes
 from orch_proto.objects_pb2 import Task
@@ -30,6 +30,8 @@ class Placement:
     reason: str
     #: The generic resources that the task gets on that node.
     resources: Sequence[GenericResource] = ()
+    #: The task has no node, but tasks that are stopping may make room for it.
+    awaits_stop: bool = False
 
 
 @dataclass(slots=True)
@@ -108,7 +110,9 @@ def _place_group(
     demand = Demand.of(group[0])
     reasons: Counter[str] = Counter()
     fitting = []
+    awaits_stop = False
     for info in [nodes.infos[node_id] for node_id in only] or _candidates(group[0], nodes):
+        awaits_stop = awaits_stop or may_fit_after_stops(demand, info)
         name, reason = refusal(demand, info)
         if reason:
             reasons[reason] += 1
@@ -119,7 +123,7 @@ def _place_group(
     for task in group:
         picked = _pick(root)
         if picked is None:
-            outcome.placements.append(Placement(task, "", explain(reasons)))
+            outcome.placements.append(Placement(task, "", explain(reasons), awaits_stop=awaits_stop))
             continue
         path, rank = picked
         info = nodes.infos[rank[3]]
@@ -146,23 +150,33 @@ def _place_group(
         outcome.placements.append(Placement(task, rank[3], reason, placed.assigned_resources))
 
 
+def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> Sequence[Task]:
+    """Places tasks that have the same volumes. Returns those that may run anywhere."""
+    affinities = Affinities(tasks[0], nodes)
+    queue = deque(sorted(tasks, key=affinities.has_claim, reverse=True))
+    while queue and (affinity := affinities.of(queue[0])).node_ids:
+        # Tasks with the same restriction go together, so that their nodes are filtered only once.
+        batch = [queue.popleft() for _ in range(len(queue) if affinity.is_shared else 1)]
+        if reason := affinities.waiting_reason(batch[0], affinity):
+            awaits_stop = affinities.awaits_stop(affinity)
+            outcome.filtered["volume"] += len(affinity.node_ids)
+            outcome.placements += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
+            continue
+        attempt = Outcome(filtered=outcome.filtered)
+        _place_group(batch, nodes, now_ms, attempt, affinity.node_ids)  # places at least one
+        outcome.placements += [each for each in attempt.placements if each.node_id]
+        queue.extend(each.task for each in attempt.placements if not each.node_id)
+    return queue
+
+
 def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> None:
     """Places tasks on the nodes that hold their data, then spreads those that have no data yet."""
     by_volumes: dict[tuple[str, ...], list[Task]] = {}
     for task in group:
         by_volumes.setdefault(tuple(local_volumes(task)), []).append(task)
-    unrestricted = []
+    unrestricted: list[Task] = []
     for tasks in by_volumes.values():
-        affinities = Affinities(tasks[0], nodes)
-        for task in sorted(tasks, key=affinities.has_claim, reverse=True):
-            affinity = affinities.of(task)
-            if not affinity.node_ids:
-                unrestricted.append(task)
-            elif reason := affinities.waiting_reason(task, affinity):
-                outcome.filtered["volume"] += len(affinity.node_ids)
-                outcome.placements.append(Placement(task, "", reason))
-            else:
-                _place_group([task], nodes, now_ms, outcome, affinity.node_ids)
+        unrestricted += _place_near_data(tasks, nodes, now_ms, outcome)
     if unrestricted:
         _place_group(unrestricted, nodes, now_ms, outcome)
 

@@ -14,7 +14,7 @@ from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.volume_drivers import stores_data_on_node
 
 #: A name with one of these placeholders asks for a separate volume per task or per node.
-_PER_TASK_OR_NODE: Final = re.compile(r"\{\{\s*\.(?:Node\.|Task\.(?:ID|Name))")
+_PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
 
 
 @dataclass(frozen=True, slots=True)
