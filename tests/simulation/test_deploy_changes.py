@@ -100,7 +100,7 @@ async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
         ("", GRACE, ""),
         ("", f"task {{resources {{limits {{memory_bytes: {64 * MIB}}}}}}}", ""),
         (GLOBAL + FIRST, GLOBAL + SECOND, "stopped: 1 placed: 1"),
-        (JOB, JOB + SECOND, "stopped: 2 placed: 1"),
+        (JOB, JOB + SECOND, "stopped: 3 placed: 1"),
         (GLOBAL, GLOBAL + NOWHERE, "stopped: 3"),
     ],
 )

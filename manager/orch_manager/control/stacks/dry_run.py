@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 
 from orch_manager import tasks as states
 from orch_manager.orchestrator import jobs, slots, updating
-from orch_manager.orchestrator.slots import Action, Create, SetDesired, Situation, Slots
+from orch_manager.orchestrator.slots import Create, SetDesired, Situation, Slots
 from orch_manager.scheduler.filters import Demand, explain, refusal
 from orch_manager.scheduler.nodes import NodeSet
 from orch_manager.scheduler.placing import Placement, place
@@ -32,18 +31,6 @@ def situation_of(reader: Reader, service: Service, now_ms: int) -> Situation:
     return Situation(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 
-def _first_actions(situation: Situation) -> list[Action]:
-    """What the orchestrator does at once, apart from a rolling update."""
-    if not is_job(situation.service):
-        return slots.decide(situation).actions
-    actions = jobs.decide(situation).actions
-    if any(isinstance(action, Create) for action in actions):
-        return actions
-    # A job stops its previous run in one round and starts the new run in the next.
-    current = [task for task in situation.tasks if task.spec_version == situation.service.spec_version]
-    return actions + jobs.decide(replace(situation, tasks=current)).actions
-
-
 class _Rollout:
     """The tasks that one service has yet to create and replace."""
 
@@ -54,7 +41,7 @@ class _Rollout:
         self._config = updating.config_in_force(situation)
         self._plan = PlacementPlan(service_name=situation.service.spec.annotations.name)
         self._slots = Slots(situation)
-        actions = _first_actions(situation)
+        actions = (jobs.decide if is_job(situation.service) else slots.decide)(situation).actions
         stopped = {
             action.task.id
             for action in actions
