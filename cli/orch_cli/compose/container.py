@@ -11,8 +11,9 @@ from typing import Final
 from orch_cli.compose.budget import text_size
 from orch_cli.compose.commands import read_command, read_hooks
 from orch_cli.compose.devices import read_device_rules, read_devices
-from orch_cli.compose.dotenv import MAX_BYTES, EnvFileError, parse_either_dialect, parse_env_file, parse_raw_env_file
+from orch_cli.compose.dotenv import MAX_BYTES, EnvFileError, parse_env_file
 from orch_cli.compose.encoding import decode, valid_text
+from orch_cli.compose.env_files import read_env_files
 from orch_cli.compose.files import read_config_references, read_mounts, read_secret_references
 from orch_cli.compose.namespaces import read_namespaces
 from orch_cli.compose.networking import predefined_network
@@ -24,7 +25,7 @@ from orch_cli.compose.short_forms import (
     parse_host_address,
     split_extra_host,
 )
-from orch_cli.compose.view import View, variable_hint
+from orch_cli.compose.view import View
 from orch_proto import placeholders
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HealthConfig, HostEntry, Privileges, Ulimit
@@ -167,12 +168,8 @@ def _commands(service: View, spec: ContainerSpec) -> None:
 
 def _environment(service: View, project: Project) -> list[str]:
     """Env files first, then ``environment``; sorted, so that the order in the file never causes an update."""
-    values: dict[str, str | None] = {}
-    for node, path in service.items("env_file"):
-        values.update(
-            _env_file(View(node, path, project.report) if isinstance(node, MapNode) else node, path, service, project)
-        )
-    values.update(service.pairs("environment"))
+    own = service.pairs("environment")
+    values = {**read_env_files(service, project, own), **own}
     result = {}
     for name, value in values.items():
         if not _ENV_NAME.fullmatch(name) or "\0" in (value or ""):
@@ -186,50 +183,6 @@ def _environment(service: View, project: Project) -> list[str]:
     return [valid_text(f"{name}={result[name]}", mark, f"{where}.{name}", service.report) for name in sorted(result)]
 
 
-def _env_file(  # noqa: PLR0911 - each way in which a file cannot be used ends here
-    entry: View | ScalarNode | object, path: str, service: View, project: Project
-) -> dict[str, str | None]:
-    required, raw = True, False
-    mark: Mark
-    if isinstance(entry, View):
-        text = entry.text("path")
-        if text is None:
-            if not entry.has("path"):
-                entry.error("path", "path is missing", "an env file needs one", "add path:")
-            return {}
-        required = entry.boolean("required") is not False
-        raw = entry.choice("format", ("raw",)) == "raw"
-        mark = entry.mark("path")
-    elif isinstance(entry, ScalarNode):
-        text, mark = entry.text, entry.mark
-        if not text:
-            project.report.error(mark, path, "the path is empty", "", variable_hint(entry))
-            return {}
-    else:
-        return {}
-    full = project.path(text)
-    try:
-        data = project.read_file(full, MAX_BYTES)
-    except FileNotFoundError:
-        if required:
-            hint = "create it, or write {path: …, required: false}"
-            project.report.error(mark, path, f"the env file {full} is not there", "", hint)
-        return {}
-    except OSError as error:
-        project.report.error(mark, path, f"cannot read {full}", error.strerror or str(error))
-        return {}
-    if len(data) > MAX_BYTES:
-        project.report.error(mark, path, f"the env file {full} is too large", f"the limit is {MAX_BYTES} bytes")
-        return {}
-    try:
-        if raw:
-            return parse_raw_env_file(decode(data), project.variables)
-        return parse_either_dialect(decode(data), project.variables, full, project.report)
-    except EnvFileError as error:
-        project.report.error(Mark(full, error.line), service.where("env_file"), error.what, "", error.hint)
-    return {}
-
-
 def _container_labels(service: View, project: Project) -> dict[str, str]:
     labels: dict[str, str] = {}
     for node, path in service.items("label_file"):
@@ -238,7 +191,7 @@ def _container_labels(service: View, project: Project) -> dict[str, str]:
             if data is not None:
                 try:
                     read = parse_env_file(
-                        valid_text(decode(data), Mark(node.text, 1), path, project.report), project.variables
+                        valid_text(decode(data), Mark(node.text, 1), path, project.report), project.variables_at(node)
                     )
                 except EnvFileError as error:
                     project.report.error(node.mark, path, f"the label file {node.text} cannot be read", str(error))

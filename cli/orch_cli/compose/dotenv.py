@@ -28,12 +28,15 @@ class EnvFileError(Exception):
         self.line, self.what, self.hint = line, what, hint
 
 
-def parse_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | None]:
+def parse_env_file(
+    text: str, outside: Mapping[str, str], earlier: Mapping[str, str] | None = None
+) -> dict[str, str | None]:
     """Reads Compose's dialect.
 
     Args:
         text: the file.
         outside: variables for ``$NAME`` in values, before those of the file itself.
+        earlier: variables from earlier files, which this file may override.
 
     Returns:
         The values; None for a bare name, which takes the value of the client's environment.
@@ -43,7 +46,7 @@ def parse_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | Non
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     result: dict[str, str | None] = {}
-    known = dict(outside)
+    known = {**(earlier or {}), **outside}
     position = counted = 0
     line_number = 1
     while position < len(text):
@@ -78,14 +81,16 @@ def parse_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | Non
     return result
 
 
-def parse_either_dialect(text: str, outside: Mapping[str, str], file: str, report: Report) -> dict[str, str | None]:
+def parse_either_dialect(
+    text: str, outside: Mapping[str, str], file: str, report: Report, earlier: Mapping[str, str]
+) -> dict[str, str | None]:
     """Reads Compose's dialect, and falls back to that of ``docker stack deploy`` with a warning.
 
     Raises:
         EnvFileError: the file is valid in neither dialect, or a required variable is not set.
     """
     try:
-        return parse_env_file(text, outside)
+        return parse_env_file(text, outside, earlier)
     except EnvFileError as error:
         if isinstance(error.__cause__, RequiredVariableError):
             raise

@@ -10,7 +10,7 @@ from typing import Final
 from orch_cli.compose.nodes import MapNode, Node, ScalarNode
 from orch_cli.compose.project import Item, Project
 from orch_cli.compose.report import nearest
-from orch_cli.compose.short_forms import PROPAGATIONS, parse_volume
+from orch_cli.compose.short_forms import PROPAGATIONS, SECRETS_DIRECTORY, parse_volume
 from orch_cli.compose.units import parse_size_bytes
 from orch_cli.compose.view import View, variable_hint
 from orch_proto.types_pb2 import (
@@ -253,7 +253,7 @@ def read_secret_references(service: View, project: Project) -> list[SecretRefere
     """The secrets of a service."""
     return [
         SecretReference(secret_name=item.name, file=file)
-        for item, file in _references(service, "secrets", project.secrets, "/run/secrets", project)
+        for item, file in _references(service, "secrets", project.secrets, SECRETS_DIRECTORY, project)
     ]
 
 

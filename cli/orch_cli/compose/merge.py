@@ -5,11 +5,14 @@ Two tags change the rule for a value: ``!reset`` removes it, ``!override`` repla
 
 from __future__ import annotations
 
+import posixpath
+
 from orch_cli.compose.attributes import SERVICE, TOP, Attribute, Merge, Shape, Table, find
 from orch_cli.compose.nodes import ListNode, MapNode, Node, ScalarNode, is_null
-from orch_cli.compose.short_forms import parse_ports, parse_volume, split_extra_host
+from orch_cli.compose.short_forms import SECRETS_DIRECTORY, parse_ports, parse_volume, split_extra_host
 from orch_cli.compose.yaml_reader import OVERRIDE, RESET
 
+_ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - only compared
 _PLAIN = Attribute(next(iter(TOP.values())).support, Shape.ANY)
 
 
@@ -69,7 +72,7 @@ def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Nod
     if later.tag == OVERRIDE or attribute.merge is Merge.REPLACE or is_null(base):
         return _drop_reset(later) if isinstance(later, MapNode) else later
     if attribute.merge is Merge.BY_TARGET:
-        return _merge_entries(base, later, _target_key)
+        return _merge_entries(base, later, lambda item: _absolute_target(item, key))
     if attribute.merge is Merge.BY_PORT:
         return _merge_entries(base, later, _port_key)
     if attribute.merge is Merge.LOGGING and _driver(base) != _driver(later) and _driver(later) is not None:
@@ -136,6 +139,12 @@ def _text(node: MapNode, key: str) -> str:
     return value.text if isinstance(value, ScalarNode) else ""
 
 
+def _absolute_target(item: Node, section: str) -> object:
+    target = _target_key(item)
+    directory = SECRETS_DIRECTORY if section == "secrets" else "/"
+    return posixpath.normpath(posixpath.join(directory, target)) if isinstance(target, str) else target
+
+
 def _target_key(item: Node) -> object:
     """Where a volume, secret or config shows up in the container."""
     if isinstance(item, MapNode):
@@ -152,7 +161,7 @@ def _port_key(item: Node) -> object:
     """Address, published port, target and protocol."""
     if isinstance(item, MapNode):
         return (
-            _text(item, "host_ip"),
+            _text(item, "host_ip") or _ANY_ADDRESS,
             _text(item, "published"),
             _text(item, "target"),
             _text(item, "protocol") or "tcp",
@@ -164,7 +173,7 @@ def _port_key(item: Node) -> object:
             return item.text
         if len(ports) == 1:
             port = ports[0]
-            return (port.host_ip, str(port.published or ""), str(port.target), port.protocol)
+            return (port.host_ip or _ANY_ADDRESS, str(port.published or ""), str(port.target), port.protocol)
         return item.text
     return id(item)
 

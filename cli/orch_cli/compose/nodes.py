@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -31,6 +31,8 @@ class ScalarNode:
     mark: Mark
     tag: str = ""
     empty_variables: tuple[str, ...] = ()
+    #: The variables of the included project that the value comes from; None in the main project.
+    scope: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
 
 
 @dataclass(slots=True)

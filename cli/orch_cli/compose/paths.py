@@ -75,7 +75,7 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
     def contexts(node: Node) -> Node:
         if isinstance(node, MapNode):
             return change_entries(node, dict.fromkeys(node.entries, context))
-        return _each(after("="))(node)
+        return each_item(after("="))(node)
 
     def security(node: Node) -> Node:
         if not isinstance(node, ScalarNode) or not node.text.startswith("seccomp") or "unconfined" in node.text:
@@ -100,15 +100,15 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
 
     changes = {
         "build": build,
-        "env_file": _each(under("path")),
-        "label_file": _each(path),
-        "security_opt": _each(security),
-        "volumes": _each(volume),
+        "env_file": each_item(under("path")),
+        "label_file": each_item(path),
+        "security_opt": each_item(security),
+        "volumes": each_item(volume),
     }
     return change_entries(service, changes)
 
 
-def _each(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
+def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
     """For every element of a list, or for the one value."""
     return lambda node: (
         ListNode([change(item) for item in node.items], node.mark, node.tag)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from orch_cli.compose.budget import Budget
-from orch_cli.compose.nodes import MapNode, ScalarNode
+from orch_cli.compose.nodes import MapNode, Node, ScalarNode
 from orch_cli.compose.report import Report
 from orch_cli.compose.view import View
 from orch_cli.network_options import ENCRYPTED_OPTION, MTU_OPTION
@@ -70,6 +70,10 @@ class Project:
         if text == "~" or text.startswith("~/"):
             text = self.variables.get("HOME", "~") + text[1:]
         return os.path.normpath(os.path.join(self.folder, text))
+
+    def variables_at(self, node: Node | None) -> Mapping[str, str]:
+        """Returns the variables of the project, main or included, that a value comes from."""
+        return node.scope if isinstance(node, ScalarNode) and node.scope is not None else self.variables
 
     def labels(self, own: Mapping[str, str]) -> dict[str, str]:
         """``own`` labels and the one that marks the stack."""
@@ -372,8 +376,8 @@ def _read_source(view: View, source: str, project: Project, limit: int) -> bytes
     if not text:
         unavailable(source, "the value is empty", "a deploy needs it")
     elif source == "environment":
-        if text in project.variables:
-            return project.variables[text].encode("utf-8", "surrogateescape")
+        if text in (variables := project.variables_at(view.get(source))):
+            return variables[text].encode("utf-8", "surrogateescape")
         unavailable(source, f"the variable {text} is not set", "its value is the content", "set it before you deploy")
     else:
         try:

@@ -14,6 +14,8 @@ MAX_PORTS: Final = 1024  # of one range; each becomes a rule on every node
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
 PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?")
+#: Where a secret with a relative target is mounted.
+SECRETS_DIRECTORY = "/run/secrets"
 
 
 class Port(NamedTuple):

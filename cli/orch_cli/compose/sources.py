@@ -19,8 +19,8 @@ from orch_cli.compose.encoding import decode, valid_text
 from orch_cli.compose.extends import Extending
 from orch_cli.compose.interpolation import interpolate
 from orch_cli.compose.merge import as_pairs, merge_files
-from orch_cli.compose.nodes import MapNode, Mark, Node, ScalarNode, is_null, to_plain
-from orch_cli.compose.paths import change_entries, each_named, rebase_project
+from orch_cli.compose.nodes import MapNode, Mark, Node, ScalarNode, is_null, scalars_of, to_plain
+from orch_cli.compose.paths import change_entries, each_item, each_named, rebase_project
 from orch_cli.compose.report import Report
 from orch_cli.compose.view import View
 from orch_cli.compose.yaml_reader import read_yaml
@@ -64,7 +64,7 @@ class SourceReader:
         values: dict[str, str] = {}
         for file in env_files or self._dotenv(folder):
             try:
-                read = parse_either_dialect(file.text, {**values, **environment}, file.name, self._report)
+                read = parse_either_dialect(file.text, environment, file.name, self._report, values)
             except EnvFileError as error:
                 self._report.error(Mark(file.name, error.line), "", error.what, "", error.hint)
                 continue
@@ -146,6 +146,9 @@ class SourceReader:
         project = self.combine(parsed, directory, own_variables)
         self._including.pop()
         project = change_entries(project, {"services": each_named(partial(_make_explicit, own_variables))})
+        for scalar in scalars_of(project):
+            if scalar.scope is None:
+                scalar.scope = own_variables
         return rebase_project(project, directory)
 
     def _load(self, path: str, mark: Mark, where: str) -> MapNode | None:
@@ -201,4 +204,5 @@ def _make_explicit(variables: Mapping[str, str], service: MapNode) -> MapNode:
         entries = {"context": ScalarNode(".", ".", node.mark), **node.entries}
         return change_entries(replace(node, entries=entries), {"args": fill})
 
-    return change_entries(service, {"environment": fill, "build": build})
+    hooks = each_item(lambda hook: change_entries(hook, {"environment": fill}) if isinstance(hook, MapNode) else hook)
+    return change_entries(service, {"environment": fill, "build": build, "post_start": hooks, "pre_stop": hooks})

@@ -58,3 +58,36 @@ def test_mistakes_are_reported(entry: str, message: str) -> None:
     """A broken include gives one error."""
     (found,) = problems(f"include: [{entry}]", files={"loop": "include: [loop]", "wrong": "services: {a: {imag: a}}"})
     assert message in found
+
+
+@pytest.mark.parametrize("include", ["db/c", "outer/c"])
+def test_own_variables_reach_files_secrets_and_hooks(include: str) -> None:
+    """An included project's .env applies wherever that project reads variables, and nowhere else."""
+    files = {
+        "outer/c": "include: [../db/c]",
+        "db/c": """
+services:
+  db: {image: db, env_file: [e, {path: long}], label_file: e, post_start: [{command: x, environment: [OWN]}]}
+secrets: {key: {environment: OWN}}
+configs: {conf: {environment: OWN}}
+""",
+        "db/.env": "OWN=yes",
+        "db/e": "A=${OWN:-no}",
+        "db/long": "OWN",
+    }
+    main = f"include: [{include}]\nservices: {{db: {{user: me}}, web: {{image: web, env_file: db/e}}}}"
+    spec = load(main, files=files).spec
+    db, web = (each.task.container for each in spec.services)
+    assert (db.env, db.labels["A"], db.post_start[0].env) == (["A=yes", "OWN=yes"], "yes", ["OWN=yes"])
+    assert (spec.secrets[0].data, spec.configs[0].data, web.env) == (b"yes", b"yes", ["A=no"])
+
+
+def test_extends_in_an_included_file() -> None:
+    """Each path starts beside the file that contains it."""
+    files = {
+        "a/c": "services: {a: {extends: {file: b/c, service: b}}}",
+        "a/b/c": "services: {b: {image: b, env_file: ../e, volumes: ['../d:/d']}}",
+        "a/e": "A=1",
+    }
+    found = load("include: [a/c]", files=files).spec.services[0].task.container
+    assert (found.env, found.mounts[0].source) == (["A=1"], "/stack/a/d")
