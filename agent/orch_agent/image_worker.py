@@ -131,7 +131,11 @@ def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[
         case "load":
             return list(store.load(Path(wish["upload"])))
         case "import":
-            return [store.import_rootfs(Path(wish["upload"]), wish["reference"], changes=wish["changes"])]
+            return [
+                store.import_rootfs(
+                    Path(wish["upload"]), wish["reference"], changes=wish["changes"], platform=wish.get("platform", "")
+                )
+            ]
         case other:
             raise ImageError(f"this node does not know the work {other!r}; upgrade it")
 

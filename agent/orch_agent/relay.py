@@ -148,6 +148,7 @@ class RelayServer:
                     "work": "import",
                     "reference": call.image_import.reference,
                     "changes": changes,
+                    "platform": call.image_import.platform,
                 }
                 await self._serve_image_work(stream, wish)
             case "image_build":

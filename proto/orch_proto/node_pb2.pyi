@@ -1479,7 +1479,10 @@ class ImageImportCall(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    PLATFORM_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
+    platform: _builtins.str
+    """OS/ARCH[/VARIANT] of the image. Empty: that of the node."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Dockerfile instructions applied to the configuration: 'CMD ["/bin/sh"]'."""
@@ -1489,10 +1492,11 @@ class ImageImportCall(_message.Message):
         *,
         reference: _builtins.str = ...,
         changes: _abc.Iterable[_builtins.str] | None = ...,
+        platform: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "platform", b"platform", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,6 +52,7 @@ def fetch(source: GitSource, scratch: Path, *, keep_git: bool, agent: Path | Non
     target = scratch / secrets.token_hex(8)
     target.mkdir()
     environment = {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(scratch), **_SETTINGS}
+    environment |= {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
     if agent is not None:
         environment["SSH_AUTH_SOCK"] = str(agent)
 

@@ -99,6 +99,8 @@ class Extractor:
         return Unpacked(entries.entries, self._size_bytes)
 
     def _place(self, beneath: Beneath, entry: TarEntry, content: TarStream) -> None:
+        if self._whiteouts and self._is_redundant_whiteout(entry.name):
+            return
         parts = self._resolve(entry.name)
         if not parts:
             return  # an archive cannot change the root itself
@@ -134,6 +136,19 @@ class Extractor:
         except PathProblem:
             return False
         return node is None or node.is_directory
+
+    def _is_redundant_whiteout(self, path: str) -> bool:
+        """Whether the path is a whiteout below a file of this layer, which already hides the whole directory."""
+        parent, _, name = path.rpartition("/")
+        if not name.startswith(WHITEOUT_PREFIX):
+            return False
+        parts = split_path(parent, depth_max=self._limits.path_depth)
+        for depth in range(1, len(parts) + 1):
+            if parts[:depth] not in self._directories:
+                node = MergedTree((self._target,)).lookup("/".join(parts[:depth]))
+                if node and not node.is_directory:
+                    return True
+        return False
 
     def _visible(self, parts: _Parts) -> Node | None:
         return self._tree.lookup("/".join(parts), follow=False)

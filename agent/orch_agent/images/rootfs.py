@@ -15,15 +15,18 @@ DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 
 
 def import_rootfs(
-    tar: BinaryIO | Path, layers: LayerStore, limits: UnpackLimits, changes: Collection[str]
+    tar: BinaryIO | Path, layers: LayerStore, limits: UnpackLimits, changes: Collection[str], platform: str
 ) -> ConfigDocument:
     """Unpack the tar as the one layer of an image and return the image's config.
 
     Raises:
         ArchiveRefused: the tar is malformed, hostile or too large.
         DockerfileError: a change is not one of the instructions that only set configuration.
+        InvalidReference: the platform is not valid.
     """
-    config = apply_changes(ImageConfig(env=(DEFAULT_PATH,), architecture=parse_platform().architecture), changes)
+    target = parse_platform(platform)
+    empty = ImageConfig(env=(DEFAULT_PATH,), os=target.os, architecture=target.architecture, variant=target.variant)
+    config = apply_changes(empty, changes)
     if isinstance(tar, Path):
         with tar.open("rb") as file:
             layer = layers.unpack_rootfs(file, limits=limits)

@@ -246,10 +246,13 @@ class ImageStore:
         self.collect_garbage()
         return info
 
-    def import_rootfs(self, tar: BinaryIO | Path, name: str | None, *, changes: Collection[str] = ()) -> ImageInfo:
+    def import_rootfs(
+        self, tar: BinaryIO | Path, name: str | None, *, changes: Collection[str] = (), platform: str = ""
+    ) -> ImageInfo:
         """Make an image of one layer from the tar of a root file system (plain, gzip, xz, bzip2, zstd).
 
         `changes` are Dockerfile lines such as `CMD ["sh"]`, `ENV A=1` that set the image's configuration.
+        `platform` is OS/ARCH[/VARIANT]; the default is this node's.
 
         Raises:
             ArchiveRefused: the tar is malformed, hostile or too large.
@@ -257,7 +260,7 @@ class ImageStore:
         """
         names = (reference.parse(name),) if name else ()
         with self.ingesting():
-            document = rootfs.import_rootfs(tar, self.layers, self._unpack_limits, changes)
+            document = rootfs.import_rootfs(tar, self.layers, self._unpack_limits, changes, platform)
             info = self.register(write_config(document), references=names)
         self.collect_garbage()
         return info

@@ -332,6 +332,7 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
         metavar="INSTRUCTION",
         help="a Dockerfile instruction for the image's settings",
     )
+    parser.add_argument("--platform", default="", metavar="OS/ARCH[/VARIANT]", help="default: that of the node")
     parser.add_argument("-q", "--quiet", action="store_true", help="no progress")
     parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on the manager's own")
 
@@ -340,7 +341,11 @@ async def _run_import(arguments: argparse.Namespace) -> int:
     from orch_proto.node_pb2 import ImageImportCall, RelayCall
 
     stream = _open(arguments.archive)
-    call = RelayCall(image_import=ImageImportCall(reference=arguments.reference, changes=arguments.change))
+    call = RelayCall(
+        image_import=ImageImportCall(
+            reference=arguments.reference, changes=arguments.change, platform=arguments.platform
+        )
+    )
     for image in await _send(arguments, call, _chunks(stream, arguments.archive), f"import {arguments.archive}"):
         print(image.id)
     return EXIT_OK

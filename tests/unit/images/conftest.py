@@ -5,6 +5,14 @@ import pytest
 from orch_agent.images.store import ImageStore
 
 
+@pytest.fixture(autouse=True)
+def without_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps test traffic away from the developer's proxy."""
+    for name in ("http_proxy", "https_proxy", "no_proxy"):
+        monkeypatch.delenv(name, raising=False)
+        monkeypatch.delenv(name.upper(), raising=False)
+
+
 @pytest.fixture
 def store(tmp_path: Path) -> ImageStore:
     """An empty store that does not wait for the disk."""

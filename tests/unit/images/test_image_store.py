@@ -192,3 +192,9 @@ def test_a_task_id_cannot_leave_the_folder(tmp_path: Path, task_id: str) -> None
     with pytest.raises(ValueError, match="not an id of a task"):
         snapshots.prepare(task_id)
     snapshots.close()
+
+
+def test_import_for_another_platform(store: ImageStore) -> None:
+    """The config records the requested platform."""
+    config = store.document(store.import_rootfs(io.BytesIO(ROOTFS), "a", platform="linux/arm/v6")).config
+    assert (config.os, config.architecture, config.variant) == ("linux", "arm", "v6")

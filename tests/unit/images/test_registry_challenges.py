@@ -1,5 +1,6 @@
 """Authentication works with every valid form of `WWW-Authenticate`."""
 
+from contextlib import closing
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -73,3 +74,14 @@ def test_redirects_are_followed_without_the_login(redirected: str) -> None:
             registry.blobs_at = other.host
         assert fetch_blob(registry) == BLOB
     assert [headers.get("Authorization") for path, headers in other.seen if path.startswith("/token")] == [None]
+
+
+def test_expired_token_is_renewed_despite_a_basic_challenge() -> None:
+    """Harbor offers only Basic to a request whose token it rejects."""
+    wanted = Descriptor(digest(BLOB), len(BLOB), "")
+    with protected_registry() as registry:
+        registry.anonymous = True
+        with closing(RegistryClient(reference.parse(f"{registry.host}/app"), Settings(), lambda _name: None)) as client:
+            client.document(wanted)
+            registry.status, registry.refusals, registry.headers = 401, 1, {"WWW-Authenticate": 'Basic realm="r"'}
+            assert client.document(wanted) == BLOB

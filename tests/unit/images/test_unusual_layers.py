@@ -78,6 +78,14 @@ CASES = {
     "extreme time and owner": ([tar(entry("a", b"x", mtime=2**60, uid=2**32 - 1))], ["a"]),
     "global header": ([tarfile.TarInfo.create_pax_global_header({"path": "b"}) + tar(entry("a", b"x"))], ["a"]),
     "name like bzip2": ([tar(entry("BZh9", b"x"))], ["BZh9"]),
+    "hard link without its directory": ([tar(entry("a", b"x"), hardlink("d/e/b", "a"))], ["a", "d/e/b"]),
+    "hard link to a dangling link": ([tar(symlink("l", "gone"), hardlink("m", "l"))], []),
+    "whiteout below a new file": ([tar(entry("d/a")), tar(entry("d", b"x"), entry("d/.wh.a"))], ["d"]),
+    "opaque marker below a new file": ([tar(entry("d/a")), tar(entry("d", b"x"), entry("d/.wh..wh..opq"))], ["d"]),
+    "opaque directory over a lower link": (
+        [tar(entry("d/a", b"x"), symlink("l", "d")), tar(folder("l"), entry("l/.wh..wh..opq"), symlink("l/a", "b"))],
+        ["d/a"],
+    ),
 }
 
 

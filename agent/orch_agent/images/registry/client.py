@@ -6,6 +6,7 @@ spec/auth/token.md and oauth.md). Blocking; one client serves several threads.
 
 import base64
 import json
+import os
 import ssl
 import threading
 from collections.abc import Callable, Collection, Mapping
@@ -29,6 +30,7 @@ from orch_agent.images.registry.errors import (
     RegistryUnreachable,
 )
 from orch_agent.images.registry.pace import Patience, let_go, retry_after_s, steadily
+from orch_agent.images.registry.proxies import Proxy, proxy_for
 from orch_agent.images.registry.settings import Endpoint, Settings
 from orch_proto.version import VERSION
 
@@ -84,11 +86,13 @@ class RegistryClient:
         self._mirrors = sum(endpoint.registry != name.registry for endpoint in self._endpoints)
         self._actions = "pull,push" if pushes else "pull"
         self._find_credentials = find_credentials
-        self._pools: dict[tuple[bool, str], urllib3.PoolManager] = {}
+        self._pools: dict[tuple[bool, str, Proxy | None], urllib3.PoolManager] = {}
         #: Another repository that a token must let us read, to take a blob from it.
         self._mounts_from = ""
         #: What is sent as Authorization, by endpoint.
         self._authorization: dict[str, str] = {}
+        #: The last Bearer challenge, by endpoint. Harbor offers only Basic when it rejects a token.
+        self._bearer: dict[str, challenges.Challenge] = {}
         self._lock = threading.Lock()
 
     def close(self) -> None:
@@ -303,7 +307,7 @@ class RegistryClient:
                 sent.pop("Authorization", None)
             if body is not None and not isinstance(body, bytes):
                 body.seek(0)
-            answer = self._pool(endpoint).request(
+            answer = self._pool(endpoint, url).request(
                 method,
                 url,
                 body=body,
@@ -324,8 +328,9 @@ class RegistryClient:
                 )
         raise RegistryError(f"the registry {self._name.registry} sends us round in circles; look after it")
 
-    def _pool(self, endpoint: Endpoint) -> urllib3.PoolManager:
-        key = (endpoint.verify, endpoint.ca)
+    def _pool(self, endpoint: Endpoint, url: str) -> urllib3.PoolManager:
+        proxy = proxy_for(url, os.environ)
+        key = (endpoint.verify, endpoint.ca, proxy)
         with self._lock:
             if key not in self._pools:
                 context = ssl.create_default_context(cafile=endpoint.ca or None)
@@ -335,7 +340,14 @@ class RegistryClient:
                     context.check_hostname = False
                     context.verify_mode = ssl.CERT_NONE
                 timeout = urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
-                self._pools[key] = urllib3.PoolManager(ssl_context=context, timeout=timeout, maxsize=8)
+                options: dict[str, Any] = {"ssl_context": context, "timeout": timeout, "maxsize": 8}
+                if proxy is None:
+                    self._pools[key] = urllib3.PoolManager(**options)
+                else:
+                    login = {"Proxy-Authorization": _basic(proxy.credentials)} if proxy.credentials else {}
+                    self._pools[key] = urllib3.ProxyManager(
+                        proxy.url, proxy_headers=login, proxy_ssl_context=ssl.create_default_context(), **options
+                    )
             return self._pools[key]
 
     # ---- who we are --------------------------------------------------------------------------------
@@ -353,7 +365,8 @@ class RegistryClient:
         if known and known != stale:
             return known
         credentials = self._find_credentials(endpoint.registry)
-        if bearer := challenges.bearer(offered):
+        if bearer := challenges.bearer(offered) or self._bearer.get(endpoint.url):
+            self._bearer[endpoint.url] = bearer
             header = f"Bearer {self._token(endpoint, bearer.parameters, credentials)}"
         elif (
             any(one.scheme == "basic" for one in offered) and credentials is not None and not credentials.identity_token
@@ -391,7 +404,7 @@ class RegistryClient:
                 ]
             )
             headers["Content-Type"] = "application/x-www-form-urlencoded"
-            answer = self._pool(endpoint).request(
+            answer = self._pool(endpoint, realm).request(
                 "POST", realm, body=body, headers=headers, preload_content=False, redirect=False, retries=False
             )
         else:

@@ -12,6 +12,11 @@ _PLAIN_TEXT = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TO
 def explain(url: str, error: BaseException) -> str:
     """What an error of a connection to `url` means: what stands in the way, and the remedy."""
     host = url.partition("://")[2]
+    if isinstance(error, urllib3.exceptions.ProxyError):
+        return (
+            f"the proxy for {host} failed ({_summary(error.original_error)}): "
+            "check HTTPS_PROXY, HTTP_PROXY and NO_PROXY in the environment of orchd"
+        )
     inner = error.args[0] if isinstance(error, urllib3.exceptions.SSLError) and error.args else error
     if isinstance(inner, ssl.SSLCertVerificationError):
         return (
@@ -25,6 +30,10 @@ def explain(url: str, error: BaseException) -> str:
         )
     if isinstance(error, urllib3.exceptions.NameResolutionError):
         return f"no address is known for {host}: look at the registry's name, and at DNS on the node"
+    return f"{host}, {_summary(error)}: look at its address, and at the network of the node"
+
+
+def _summary(error: BaseException) -> str:
     said = str(getattr(error, "reason", None) or error)
     said = said.rpartition(": [Errno")[2].partition("] ")[2] or said
-    return f"{host}, {' '.join(said.split())[:200]}: look at its address, and at the network of the node"
+    return " ".join(said.split())[:200]

@@ -74,7 +74,7 @@ class Settings:
             of_mirror = self.registries.get(host, RegistrySettings())
             found.append(Endpoint(mirror.rstrip("/"), not of_mirror.insecure, of_mirror.ca, host))
         host = _HOSTS.get(registry, registry)
-        insecure = said.insecure or _is_loopback(registry)
+        insecure = said.insecure or is_loopback(registry)
         found.append(Endpoint(f"https://{host}", not insecure, said.ca, registry))
         if insecure:
             found.append(Endpoint(f"http://{host}", registry=registry))
@@ -129,7 +129,8 @@ def _invalid(path: Path, why: str) -> SettingsInvalid:
     return SettingsInvalid(f"cannot use {path}: {why}; mend the file")
 
 
-def _is_loopback(registry: str) -> bool:
+def is_loopback(registry: str) -> bool:
+    """Whether a host, with or without a port, is this machine's loopback."""
     host = registry.rsplit(":", 1)[0] if not registry.endswith("]") else registry
     if host == "localhost":
         return True
