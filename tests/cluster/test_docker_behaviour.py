@@ -93,3 +93,21 @@ def test_the_file_system_looks_as_under_docker(clean: Playground, tmp_path: Path
     clean.wait_running("files_app", 1)
     script = "cat /run/secrets/token /data/settings /.dockerenv; grep -c ' /relative ' /etc/mtab"
     assert clean.orch("exec", "files_app", "sh", "-ec", script).stdout.split() == ["visible", "visible", "1"]
+
+
+SETUID_STACK = """
+services:
+  default: &service {image: "setuid:1", user: "7", stop_signal: KILL}
+  hardened: {<<: *service, security_opt: ["no-new-privileges:true"]}
+"""
+
+
+def test_setuid_programs_work_unless_the_service_forbids_them(clean: Playground, tmp_path: Path) -> None:
+    """An image that relies on sudo or another setuid program needs no extra option."""
+    source = b"#include <unistd.h>\nint main(void) { return geteuid(); }"
+    subprocess.run(["cc", "-static", "-xc", "-", "-o", tmp_path / "euid"], input=source, check=True)
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nCOPY --chmod=4755 euid /bin/euid\n")
+    clean.orch("image", "build", "--tag", "setuid:1", str(tmp_path))
+    clean.deploy("setuid", SETUID_STACK)
+    assert clean.orch("exec", "setuid_hardened", "euid", ok=False).status == 7
+    assert clean.orch("exec", "setuid_default", "euid", ok=False).status == 0

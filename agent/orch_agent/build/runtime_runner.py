@@ -1,6 +1,6 @@
 """Executes RUN in a container of the node's own runtime, on the host's network.
 
-The confinement is that of tasks: default capabilities, no new privileges, masked paths. The host's resolv.conf and
+The confinement is that of tasks: default capabilities, masked paths. The host's resolv.conf and
 hosts are mounted, so that names resolve; the empty files and folders that mounts need as targets are taken out of the
 layer afterwards, if the image did not have them.
 """

@@ -415,7 +415,7 @@ SERVICE: Final[Table] = {
     "secrets": yes(Shape.LIST | Shape.ENTRIES, children=FILE_USE, merge=Merge.BY_TARGET),
     "security_opt": yes(
         Shape.LIST,
-        "no-new-privileges (on by default); seccomp=unconfined or seccomp=FILE in Docker's format, on nodes that allow "
+        "no-new-privileges; seccomp=unconfined or seccomp=FILE in Docker's format, on nodes that allow "
         "it: `orchd --allow seccomp`; apparmor, label: a warning",
     ),
     "shm_size": yes(),

@@ -294,7 +294,7 @@ def _pull_policy(service: View) -> str:
 
 def _privileges(service: View, project: Project) -> Privileges | None:
     """What ``privileged`` and ``security_opt`` ask for."""
-    result = Privileges(privileged=service.boolean("privileged") or False)
+    result = Privileges(privileged=service.boolean("privileged") or False, allow_new_privileges=True)
     for word in service.unique_words("security_opt"):
         name, _, value = word.replace("=", ":", 1).partition(":")
         if name == "no-new-privileges":

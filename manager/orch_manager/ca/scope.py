@@ -177,7 +177,8 @@ def _powers(container: ContainerSpec) -> Iterable[str]:
     if container.devices:
         yield "devices of the node"
     for field, value in container.privileges.ListFields():
-        if value:
+        # A setuid program gains nothing that `user: root` would not give.
+        if value and field.name != "allow_new_privileges":
             yield f"the privilege {field.name}"
     for field, value in container.namespaces.ListFields():
         if value not in ("private", "none"):
