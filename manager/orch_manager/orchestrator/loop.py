@@ -75,7 +75,7 @@ class Orchestrator:
             self._waiting.discard(object_id)
             self._dirty.pop(object_id, None)
             self._wake_ms.pop(object_id, None)
-        elif kind is Node:
+        elif kind is Node and not _only_claims_differ(old, new):
             self._dirty_nodes = True
 
     _dirty_nodes = False
@@ -211,6 +211,14 @@ def _ask_others(workspace: Workspace, service: Service) -> None:
         # The time that it waited is not the update's.
         edited.update_status.started_at_unix_ms = workspace.now_ms
     workspace.put(edited)
+
+
+def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> bool:
+    """Whether a node changed in nothing but its volume claims, which concern only the scheduler."""
+    if not isinstance(old, Node) or not isinstance(new, Node) or old.volume_claims == new.volume_claims:
+        return False
+    others = (field.name for field in Node.DESCRIPTOR.fields if field.name not in ("meta", "volume_claims"))
+    return all(getattr(old, name) == getattr(new, name) for name in others)
 
 
 def _global_nodes(situation: Situation) -> set[str]:

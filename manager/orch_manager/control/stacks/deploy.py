@@ -83,6 +83,7 @@ class Deployer:
         self._request = request
         self._spec = request.spec
         self._pins = pins
+        self._nodes = {node.id: node for node in reader.all(Node)}
         self._volume_names = {volume.annotations.name for volume in request.spec.volumes}
         self._ids = ids
         self._now_ms = now_ms
@@ -324,7 +325,7 @@ class Deployer:
         in_place = edited.spec_version == present.spec_version or states.only_limits_differ(present.spec, spec)
         replaces = is_job(present) or not in_place
         placement = [change for change in fields if change.path.startswith("task.placement")]
-        if placement and Slots(situation_of(self._reader, edited, self._now_ms)).misplaced:
+        if placement and Slots(situation_of(self._reader, edited, self._nodes, self._now_ms)).misplaced:
             replaces = True
             for change in placement:
                 change.restarts_tasks = True

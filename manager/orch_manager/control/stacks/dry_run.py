@@ -23,11 +23,10 @@ from orch_proto.modes import Slot, is_job, slot_of
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 
 
-def situation_of(reader: Reader, service: Service, now_ms: int) -> Situation:
+def situation_of(reader: Reader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> Situation:
     """Returns what the orchestrator will see of a service once its dependencies are ready."""
     ready = copy_of(service)
     ready.waits_for = ""
-    nodes = {node.id: node for node in reader.all(Node)}
     return Situation(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 
@@ -158,7 +157,8 @@ class DryRun:
     def __init__(self, reader: Reader, written: Sequence[StoreObject], service_ids: Sequence[str], now_ms: int) -> None:
         self._now_ms = now_ms
         self._nodes = nodes = NodeSet()
-        for node in reader.all(Node):
+        nodes_by_id = {node.id: node for node in reader.all(Node)}
+        for node in nodes_by_id.values():
             nodes.put_node(node)
         services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
@@ -167,7 +167,7 @@ class DryRun:
                 nodes.put_task(task, now_ms)
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[each] for each in service_ids):
-            situation = situation_of(reader, service, now_ms)
+            situation = situation_of(reader, service, nodes_by_id, now_ms)
             if service.pending_delete:
                 for task in situation.tasks:
                     nodes.drop_task(task.id)
