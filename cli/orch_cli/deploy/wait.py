@@ -171,6 +171,9 @@ async def _watch(
             if status is None:
                 continue
             current = await read_current(stub, state.name, filters)
-            if current is not None and judge(_services(current, names, started, monitor)) == judge(services):
+            if current is None:
+                continue
+            confirmed = _services(current, names, started, monitor)
+            if judge(confirmed) == judge(services) and is_stuck(confirmed) == is_stuck(services):
                 return Outcome(status, services, now - started)
     return Outcome(EXIT_NOT_IN_TIME, services, time.monotonic() - started)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 COALESCE_S: Final = 0.02  # a burst of changes is looked at once; short enough not to be felt
+_TICK_PER_TASK_S: Final = 0.0002  # callers evaluate every task at each tick
 
 
 class StackState:
@@ -93,7 +94,7 @@ async def follow(
         state: is kept up to date.
         filters: what to watch: `stack_filter`, or services by id.
         deadline: ``time.monotonic()`` at which it ends.
-        tick_s: also yields after this many seconds without a change.
+        tick_s: also yields after this many seconds without a change; less often for a large stack.
 
     Raises:
         OrchError: when the manager refuses to be watched.
@@ -105,7 +106,8 @@ async def follow(
     try:
         while (remaining := deadline - time.monotonic()) > 0:
             waiter = waiter or asyncio.create_task(changed.wait())
-            await asyncio.wait({waiter, reader}, timeout=min(remaining, tick_s), return_when=asyncio.FIRST_COMPLETED)
+            wait_s = min(remaining, max(tick_s, state.task_count() * _TICK_PER_TASK_S))
+            await asyncio.wait({waiter, reader}, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             if reader.done():
                 reader.result()
                 return
