@@ -23,7 +23,7 @@ class GitError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class GitSource:
-    """A repository, a branch, tag or commit (empty: its own choice), and a folder in it."""
+    """A repository, a branch, tag or commit (empty: the default branch), and a folder in it."""
 
     url: str
     ref: str
@@ -44,7 +44,7 @@ def parse(word: str) -> GitSource:
     url, _, fragment = word.partition("#")
     ref, _, folder = fragment.partition(":")
     if ref and not _REF.match(ref):
-        raise GitError(f"{ref!r} is no branch, tag or commit; write URL#REF:FOLDER")
+        raise GitError(f"{ref!r} is not a valid branch, tag or commit; write URL#REF:FOLDER")
     if ".." in folder.split("/"):
         raise GitError(f"the folder {folder!r} leads out of the repository")
     return GitSource(url, ref, folder.strip("/"))
@@ -88,13 +88,13 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
 
 
 def _fetch_ref(git: Callable[..., str], ref: str) -> str:
-    """Fetch one commit, without its history where the server can do that; returns what git calls it now."""
+    """Fetches one commit, without history if the server supports that. Returns its local name."""
     wanted = ref or "HEAD"
     try:
         git("fetch", "--quiet", "--depth=1", "--no-tags", "origin", wanted)
     except GitError as error:
         if _COMMIT.match(ref):
-            # Not every server gives single commits: then one of its branches has it.
+            # Some servers refuse to send a single commit, so fetch all branches.
             git("fetch", "--quiet", "--no-tags", "origin", "+refs/heads/*:refs/remotes/origin/*")
             return ref
         if "shallow" not in str(error):

@@ -280,7 +280,11 @@ def read_placement(service: View, deploy: View) -> Placement | None:
             problem, constraint = check_constraint(node.text)
             if problem:
                 view.report.error(
-                    node.mark, path, f"{node.text!r} is no constraint", problem[0], variable_hint(node) or problem[1]
+                    node.mark,
+                    path,
+                    f"{node.text!r} is not a valid constraint",
+                    problem[0],
+                    variable_hint(node) or problem[1],
                 )
             result.constraints.append(constraint)
     for node, path in view.items("preferences"):

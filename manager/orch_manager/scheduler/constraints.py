@@ -85,7 +85,7 @@ def parse(text: str) -> Constraint:
     match = _SYNTAX.match(text)
     if match is None:
         raise ConstraintSyntaxError(
-            f"'{text}' is no constraint: write KEY==VALUE or KEY!=VALUE, for example node.role==manager"
+            f"'{text}' is not a valid constraint: write KEY==VALUE or KEY!=VALUE, for example node.role==manager"
         )
     key, value = match["key"], match["value"]
     lowered = key.lower()

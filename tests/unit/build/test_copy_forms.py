@@ -186,7 +186,7 @@ def test_add_fetches_git_repositories(
     assert "/.git/HEAD" in project.paths(project.build(f"FROM scratch\nADD --keep-git-dir {url} /\n"))
     for wrong, message in {
         "#none": "git says",
-        "#-x": "is no branch",
+        "#-x": "is not a valid branch",
         "#v1:../x": "leads out",
         "#v1:x": "no folder x",
     }.items():

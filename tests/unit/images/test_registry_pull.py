@@ -214,7 +214,7 @@ def test_content_of_another_size_than_promised_is_refused(tmp_path: Path, bad: B
     ("change", "message"),
     [
         ({"manifests": []}, "manifest and an index in one"),
-        ({"config": {"mediaType": "application/vnd.cncf.helm.config.v1+json"}}, "is no image"),
+        ({"config": {"mediaType": "application/vnd.cncf.helm.config.v1+json"}}, "is not an image"),
         ({"layers": {"mediaType": "application/vnd.oci.image.layer.v1.tar+gzip+encrypted"}}, "does not unpack"),
         ({"layers": {"mediaType": "application/vnd.in-toto+json"}}, "does not unpack"),
     ],

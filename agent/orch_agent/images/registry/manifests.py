@@ -183,7 +183,7 @@ def _manifest(document: Mapping[str, Any]) -> Manifest:
             raise NotAnImage(f"the image has a layer of the kind {layer.media_type!r}, which orch does not unpack")
     config = _descriptor(document.get("config"), DEFAULT_ARCHIVE_LIMITS.document_bytes)
     if config.media_type not in _CONFIG_TYPES:
-        raise NotAnImage(f"that is no image but content of the kind {config.media_type!r}; use another name or tag")
+        raise NotAnImage(f"that is not an image: its media type is {config.media_type!r}; use another name or tag")
     return Manifest(config, read_layers)
 
 
