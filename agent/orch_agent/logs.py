@@ -21,6 +21,8 @@ from orch_proto import node_pb2 as node_calls
 FOLLOW_INTERVAL_S = 0.1
 CHUNK_LINES = 500
 READ_BYTES = 1 << 20
+#: Counted for each record of a tail, so that empty lines are limited too. About what it takes in the file.
+_RECORD_OVERHEAD_BYTES = 64
 _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
 
 
@@ -179,17 +181,35 @@ def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterat
 
 
 def _last_lines(records: Iterable[Record], count: int) -> Iterator[Record]:
-    """The records of the last ``count`` lines; a line in several records counts once."""
-    lines: deque[list[Record]] = deque(maxlen=count)
-    unfinished: dict[str, list[Record]] = {}
+    """The records of the last ``count`` lines, up to `LOG_TAIL_BYTES`; a line in several records counts once."""
+    kept: deque[tuple[int, Record]] = deque()  # with the number of the line
+    unfinished: dict[str, int] = {}
+    lines = size_bytes = last_omitted = 0
     for record in records:
-        parts = unfinished.pop(record.stream, [])
-        if not parts:
-            lines.append(parts)
-        parts.append(record)
+        if not (number := unfinished.pop(record.stream, 0)):
+            number = lines = lines + 1
         if not record.line.endswith(b"\n"):
-            unfinished[record.stream] = parts
-    return chain.from_iterable(lines)
+            unfinished[record.stream] = number
+        kept.append((number, record))
+        size_bytes += len(record.line) + _RECORD_OVERHEAD_BYTES
+        while kept and (kept[0][0] <= lines - count or size_bytes > defaults.LOG_TAIL_BYTES):
+            number, oldest = kept.popleft()
+            size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
+            last_omitted = max(last_omitted, number)
+    if kept and last_omitted > max(0, lines - count):
+        note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
+        yield Record(kept[0][1].timestamp_unix_ns, "orch", note)
+    yield from (record for number, record in sorted(kept, key=lambda pair: pair[0]) if number > lines - count)
+
+
+def _next_chunk(records: Iterator[Record]) -> list[Record]:
+    chunk, size_bytes = [], 0
+    for record in islice(records, CHUNK_LINES):
+        chunk.append(record)
+        size_bytes += len(record.line)
+        if size_bytes >= defaults.LOG_BATCH_BYTES:
+            break
+    return chunk
 
 
 def _wanted(record: Record, options: node_calls.LogsOptions) -> bool:
@@ -215,7 +235,7 @@ async def stream_records(
     reader = LogReader(path)
     try:
         existing = wanted_records(reader, options)
-        while chunk := await asyncio.to_thread(lambda: list(islice(existing, CHUNK_LINES))):
+        while chunk := await asyncio.to_thread(_next_chunk, existing):
             yield chunk
         joiner = LineJoiner()
         while options.follow and is_over is not None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from orch_agent.images import files
 from orch_agent.images.clock import timestamp
-from orch_agent.images.merged import Attributes, LayerWriter, MergedTree, PathProblem
+from orch_agent.images.merged import MergedTree, PathProblem, copy_into_shared
 from orch_proto.volume_drivers import VOLUME_NAME
 
 _DATA = "_data"
@@ -60,9 +60,7 @@ def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Call
     if source is None or not source.is_directory:
         return
     on_start()
-    writer = LayerWriter(str(data), ())
-    for node in tree.walk(source):
-        writer.copy(node, node.path[len(source.path.rstrip("/")) :], Attributes())
+    copy_into_shared(tree, source, str(data))
     os.chown(data, source.status.st_uid, source.status.st_gid)
     data.chmod(source.status.st_mode & 0o7777)
 

@@ -151,6 +151,9 @@ LOG_MAX_FILES: Final = _integer(_G, "max-file", 3, "count", "default", "rotation
 LOG_LINE_BYTES: Final = _integer(
     _G, "longest record in a log file", 16 * KIB, "bytes", "limit", "Docker's; `orch logs` joins longer lines again"
 )
+LOG_TAIL_BYTES: Final = _integer(
+    _G, "output of --tail per task", 64 * MIB, "bytes", "limit", "the agent holds it in memory; older output is omitted"
+)
 LOG_BATCH_BYTES: Final = _integer(
     _G, "log batch", MIB, "bytes", "limit", "output is sent in batches of about this size; a line may span several"
 )
@@ -162,6 +165,15 @@ SECRET_NAME_LENGTH: Final = _integer(_G, "secret or config name", 64, "count", "
 STACK_NAME_LENGTH: Final = _integer(_G, "stack name", 63, "count", "limit", "a DNS label")
 SECRET_BYTES: Final = _integer(_G, "secret", 500 * KIB, "bytes", "limit", "Swarm's")
 CONFIG_BYTES: Final = _integer(_G, "config", 1000 * KIB, "bytes", "limit", "Swarm's")
+TEMPLATE_INSERTED_BYTES: Final = _integer(
+    _G, "text that templates insert", 2 * MIB, "bytes", "limit", "per service, secret or config; it is held in memory"
+)
+NODE_CLAIMS_BYTES: Final = _integer(
+    _G, "volume claims of a node", 256 * KIB, "bytes", "limit", "about 6,000; the node must fit into a transaction"
+)
+SERVICE_CLAIMS_BYTES: Final = _integer(
+    _G, "volume claims of a service on a node", 64 * KIB, "bytes", "limit", "leaves room for other services"
+)
 STACK_HISTORY: Final = _integer(
     _G, "versions kept of a stack", 10, "count", "limit", "enough to go back a week of deploys"
 )

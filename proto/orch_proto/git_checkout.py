@@ -61,7 +61,7 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
 
     def git(*words: str) -> str:
         # The words are an argument list, and none of them can be taken for an option.
-        command = ["git", "-C", str(target), "-c", f"core.hooksPath={os.devnull}", *words]
+        command = ["git", "-C", str(target), "-c", f"core.hooksPath={os.devnull}", *_login_options(source.url), *words]
         try:
             ran = subprocess.run(
                 command, env=environment, capture_output=True, check=False, timeout=TIMEOUT_S, umask=0o022
@@ -75,7 +75,7 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
         return ran.stdout.decode("utf-8", "replace").strip()
 
     git("init", "--quiet", "--initial-branch=main")
-    git("remote", "add", "--", "origin", source.url)
+    git("remote", "add", "--", "origin", without_credentials(source.url))
     git("checkout", "--quiet", "--force", "--detach", _fetch_ref(git, source.ref))
     if (target / ".gitmodules").is_file():
         git("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
@@ -85,6 +85,14 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
                 shutil.rmtree(path)
             else:
                 path.unlink()
+
+
+def _login_options(url: str) -> list[str]:
+    """Returns options that give git the URL's login without storing it in `.git`, which may end up in an image."""
+    server = "/".join(url.split("/")[:3]) + "/"
+    if server == without_credentials(server):
+        return []
+    return ["-c", f"url.{server.replace('=', '%3D')}.insteadOf={without_credentials(server)}"]
 
 
 def _fetch_ref(git: Callable[..., str], ref: str) -> str:

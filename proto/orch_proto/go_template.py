@@ -18,6 +18,8 @@ _Value = str | bool
 
 _TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"?|`[^`]*`|[\w.]+|\S""")
 _LABELS: Final = ".Service.Labels"
+#: Per action. Python's recursion limit must not decide, because the result would depend on the caller.
+_PARENTHESES_MAX: Final = 64
 
 
 class TemplateError(ValueError):
@@ -64,13 +66,15 @@ class Templates:
                     case tokens:
                         value = self._evaluate(tokens, lookup, active=active)
                         output.append(value if isinstance(value, str) else str(value).lower())
-            except (TemplateError, json.JSONDecodeError, RecursionError):
+            except (TemplateError, json.JSONDecodeError):
                 raise TemplateError("{{" + action[:100] + "}}") from None
         if blocks:
             raise TemplateError("{{if}} without {{end}}")
         return "".join(output)
 
     def _evaluate(self, tokens: list[str], lookup: Lookup, *, active: bool) -> _Value:
+        if tokens.count("(") > _PARENTHESES_MAX:
+            raise TemplateError
         rest = [")", *reversed(tokens)]
         value = self._pipeline(rest, lookup if active else lambda _kind, _name: "")
         if rest:

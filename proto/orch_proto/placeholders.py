@@ -13,6 +13,7 @@ from typing import Final
 from orch_proto import objects_pb2 as objects
 from orch_proto.go_template import Lookup, TemplateError, Templates
 from orch_proto.modes import slot_of
+from orch_proto.specs_pb2 import ServiceSpec
 
 FACTS: Final = frozenset(
     {
@@ -88,6 +89,16 @@ def unknown_in(text: str) -> str:
         if _OURS.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
             return match[0]
     return ""
+
+
+def inserted_label_bytes(spec: ServiceSpec) -> int:
+    """Returns an upper bound for the label text that `expand` inserts into one task, whichever branches it takes."""
+    container = spec.task.container
+    texts = [container.hostname, *container.env]
+    for mount in container.mounts:
+        texts += [mount.source, mount.target, *mount.volume.driver.options.values()]
+    longest = max((len(value.encode()) for value in spec.annotations.labels.values()), default=0)
+    return longest * sum(text.count(".Service.Labels") for text in texts)
 
 
 def slot_name(task: objects.Task) -> str:

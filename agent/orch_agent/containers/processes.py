@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -45,13 +46,21 @@ def user_names(container_pid: int) -> dict[int, str]:
     except OSError:
         return {}
     try:
-        descriptor = open_in_root(root, "/etc/passwd", os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+        descriptor = open_in_root(root, "/etc/passwd", os.O_PATH)
     except KernelError:
         return {}
     finally:
         os.close(root)
-    with os.fdopen(descriptor, "rb") as file:
-        text = file.read(MAX_PASSWD_BYTES).decode(errors="replace")
+    try:
+        # A task can put a device node here, and the agent is not bound by the task's device rules.
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            return {}
+        with os.fdopen(os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            text = (file.read(MAX_PASSWD_BYTES) or b"").decode(errors="replace")
+    except OSError:
+        return {}
+    finally:
+        os.close(descriptor)
     names: dict[int, str] = {}
     for line in text.splitlines():
         fields = line.split(":")

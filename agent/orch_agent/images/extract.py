@@ -110,7 +110,7 @@ class Extractor:
         elif entry.kind is EntryKind.DIRECTORY:
             self._directory(beneath, entry, parts)
         elif entry.kind is EntryKind.HARD_LINK:
-            self._hard_link(beneath, entry, parts)
+            self._hard_link(beneath, entry, parts, content)
         elif entry.kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
             self._skip_device(beneath, entry, parts)
         elif entry.kind is EntryKind.FILE:
@@ -226,7 +226,7 @@ class Extractor:
                 return node is not None and node.is_directory
         return False
 
-    def _hard_link(self, beneath: Beneath, entry: TarEntry, parts: _Parts) -> None:
+    def _hard_link(self, beneath: Beneath, entry: TarEntry, parts: _Parts, content: TarStream) -> None:
         source = self._resolve(entry.target)
         node = self._visible(source)
         if (node is None and source in self._skipped_devices) or (node and node.is_special):
@@ -239,6 +239,7 @@ class Extractor:
         self._make_parents(beneath, source[:-1])
         if node.source != self._target + node.path:
             # Copy up, as overlayfs does: layers never share an inode.
+            content.count_unpacked(node.status.st_size)
             files.require_room(beneath.directory((), create=False), node.status.st_size)
             LayerWriter(self._target, self._lower).copy(node, node.path, Attributes())
             self._size_bytes += node.status.st_size

@@ -14,10 +14,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from orch_agent.images import xattrs
-from orch_agent.images.beneath import OPAQUE_XATTR, is_whiteout
-from orch_agent.images.errors import ImageError
+from orch_agent.images.beneath import OPAQUE_XATTR, Beneath, is_whiteout
+from orch_agent.images.errors import ArchiveRefused, ImageError
 
 _LINKS_MAX = 40  # as the kernel's own bound on links in one path
+#: Components of all link targets in one path. Each costs a lookup, for every entry of an archive.
+_LINK_STEPS_MAX = 512
 
 
 class PathProblem(ImageError):  # noqa: N818 - named for the condition, as the tree in errors.py
@@ -103,7 +105,7 @@ class MergedTree:
         """The last node that exists and the components beyond it."""
         pending = [part for part in reversed(path.split("/")) if part not in ("", ".")]
         trail = [self.root()]
-        links = 0
+        links = link_steps = 0
         while pending:
             part = pending.pop()
             if part == "..":
@@ -123,6 +125,9 @@ class MergedTree:
                 if links > _LINKS_MAX:
                     raise PathProblem(f"{path} has too many links; one of them probably points to itself")
                 target = str(os.readlink(node.source))  # noqa: PTH115 - a path within the stack, not of the host
+                link_steps += target.count("/") + 1
+                if link_steps > _LINK_STEPS_MAX:
+                    raise PathProblem(f"the links in {path} have more than {_LINK_STEPS_MAX} components; shorten them")
                 trail = trail[:1] if target.startswith("/") else trail
                 pending += [step for step in reversed(target.split("/")) if step not in ("", ".")]
                 continue
@@ -222,12 +227,7 @@ class LayerWriter:
             raise PathProblem(f"{path} is a folder, and a file is to be copied there; choose another destination")
         target = self._upper + path
         self._clear(target)
-        if node.is_symlink:
-            os.symlink(os.readlink(node.source), target)  # noqa: PTH115, PTH211
-        elif stat.S_ISREG(node.status.st_mode):
-            _copy_content(node.source, target)
-        else:
-            os.mkfifo(target)
+        _create_copy(node, target)
         copy_attributes(target, node, attributes)
 
     def write_file(self, path: str, content: bytes, attributes: Attributes) -> None:
@@ -279,18 +279,61 @@ class LayerWriter:
             os.chmod(target, attributes.mode_of(stat.S_IFDIR | 0o755))  # noqa: PTH101
 
 
-def copy_attributes(target: str, node: Node, attributes: Attributes) -> None:
+def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
+    """Copy the content of the directory `top` into a directory that containers may change at the same time.
+
+    Unlike `LayerWriter`, this goes through descriptors and follows no link in `target`. Existing files are kept.
+
+    Raises:
+        PathProblem: something replaced an entry during the copy.
+    """
+    with Beneath(target) as beneath:
+        for node in tree.walk(top):
+            if node.is_special:
+                continue
+            *parents, name = node.path.removeprefix(top.path).lstrip("/").split("/")
+            replaced = PathProblem(f"the copy of {node.path} was replaced by another program; set volume.nocopy")
+            try:
+                place = f"/proc/self/fd/{beneath.directory(tuple(parents), create=False)}/{name}"
+                _create_copy(node, place)
+                created = os.open(place, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+            except FileExistsError:
+                continue
+            except (ArchiveRefused, FileNotFoundError) as error:
+                raise replaced from error
+            try:
+                if stat.S_IFMT(os.fstat(created).st_mode) != stat.S_IFMT(node.status.st_mode):
+                    raise replaced
+                # This path ends at the descriptor's own inode, even if that is a link.
+                copy_attributes(f"/proc/self/fd/{created}", node, Attributes(), follow=True)
+            finally:
+                os.close(created)
+
+
+def _create_copy(node: Node, target: str) -> None:
+    """Create `target`, which must not exist, like `node` but without attributes or children."""
+    if node.is_directory:
+        os.mkdir(target, 0o755)  # noqa: PTH102
+    elif node.is_symlink:
+        os.symlink(os.readlink(node.source), target)  # noqa: PTH115, PTH211
+    elif stat.S_ISREG(node.status.st_mode):
+        _copy_content(node.source, target)
+    else:
+        os.mkfifo(target)
+
+
+def copy_attributes(target: str, node: Node, attributes: Attributes, *, follow: bool = False) -> None:
     """Give `target` the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them."""
     status = node.status
     uid = status.st_uid if attributes.uid is None else attributes.uid
     gid = status.st_gid if attributes.gid is None else attributes.gid
-    os.chown(target, uid, gid, follow_symlinks=False)
+    os.chown(target, uid, gid, follow_symlinks=follow)
     if not node.is_symlink:
         os.chmod(target, attributes.mode_of(status.st_mode))  # noqa: PTH101
     for name in os.listxattr(node.source, follow_symlinks=False):
         if xattrs.is_kept(name):
-            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False), follow_symlinks=False)
-    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False), follow_symlinks=follow)
+    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
 
 
 def _is_opaque(folder: str) -> bool:

@@ -159,9 +159,14 @@ class TarStream:
     def _fill(self) -> None:
         self._buffer = self._source.read(CHUNK_BYTES)
         self._position = 0
-        self._count(len(self._buffer))
+        self.count_unpacked(len(self._buffer))
 
-    def _count(self, size: int) -> None:
+    def count_unpacked(self, size: int) -> None:
+        """Add `size` bytes to what the archive unpacks to.
+
+        Raises:
+            LimitExceeded: the total is above the limit.
+        """
         self._bytes += size
         if self._bytes > self._limits.unpacked_bytes:
             raise LimitExceeded(
@@ -245,7 +250,7 @@ class TarStream:
         else:
             numbers = sparse.parse_pax_map(pax.get(_SPARSE_MAP, b""))
         extents = sparse.checked_extents(numbers, file_bytes=size, stored_bytes=self._content_left)
-        self._count(size - self._content_left)  # holes become zeros when a built or imported layer is packed
+        self.count_unpacked(size - self._content_left)  # holes become zeros when a built or imported layer is packed
         return replace(entry, size=size, extents=extents)
 
     def _map_block(self) -> bytes:

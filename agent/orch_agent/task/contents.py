@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 
 from orch_agent.errors import TaskFailure
-from orch_proto import file_templates
+from orch_proto import defaults, file_templates
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.go_template import TemplateError
@@ -50,20 +50,27 @@ class Contents:
         """The contents of the file of a secret or config.
 
         Raises:
-            TaskFailure: its template names a secret or config that the task does not have, or cannot be read.
+            TaskFailure: its template names a secret or config that the task does not have, is invalid or too large.
         """
         if not stored.spec.templated:
             return stored.spec.data
         name = stored.spec.annotations.name
+        inserted = 0
 
         def value_of(kind: str, key: str) -> str:
+            nonlocal inserted
             values = self._values[kind]
             if kind in ("secret", "config"):
                 key = _file_name(key)
                 if key not in values:
                     why = f"its template asks for the {kind} {key}, which the service does not use"
                     raise TaskFailure(f"{name}: {why}; add it to the service", types.FAILURE_REASON_DEPENDENCY)
-            return values.get(key, "")
+            value = values.get(key, "")
+            inserted += len(value)
+            if inserted > defaults.TEMPLATE_INSERTED_BYTES:
+                why = f"its template inserts more than {defaults.TEMPLATE_INSERTED_BYTES} bytes"
+                raise TaskFailure(f"{name}: {why}; split it into several files", types.FAILURE_REASON_DEPENDENCY)
+            return value
 
         try:
             return file_templates.fill(_text(stored.spec.data), value_of).encode(errors="surrogateescape")

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from orch_cli.build.listing import IGNORE_FILE
 from orch_cli.build.ssh import read_agents
 from orch_cli.build.wish import Build, is_remote
 from orch_cli.errors import CliError
@@ -64,7 +65,8 @@ def _fetch(url: str, target: Path, environment: dict[str, str], files: tuple[str
     except FileNotFoundError as error:
         raise CliError(what, "git is not installed on this host", "install git") from error
     folder = target / source.folder
-    for path in (folder, *(folder / name for name in files)):
+    ignore_files = filter(Path.exists, (folder / f"{name}{IGNORE_FILE}" for name in ("", "Dockerfile", *files)))
+    for path in (folder, *(folder / name for name in files), *ignore_files):
         # A symbolic link in the repository must not expose the client's files.
         if not path.exists() or not path.resolve().is_relative_to(target):
             why = f"{path.relative_to(target)} is not in the repository"

@@ -82,7 +82,13 @@ class StackScope:
             self._service(prefix, spec)
 
     def _update(self, prefix: str, request: control.UpdateRequest) -> None:
-        self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.id))
+        present = resolve(self._reader, kind_of(request.kind), request.id)
+        self._require_object(prefix, present)
+        if word := request.spec.WhichOneof("spec"):
+            # Other stacks find their external volumes, secrets and configs by name.
+            name = getattr(request.spec, word).annotations.name
+            if name and name != name_of(present):
+                _require(prefix, f"{word} {name}", name)
         _check_volume(prefix, request.spec.volume)
         if request.spec.WhichOneof("spec") == "service":
             self._service(prefix, request.spec.service)

@@ -24,6 +24,7 @@ from orch_proto.file_templates import problem_of
 from orch_proto.generic_resources import reservation_problems
 from orch_proto.modes import JOB_MODES
 from orch_proto.node_pb2 import RegistryLogin
+from orch_proto.placeholders import inserted_label_bytes
 from orch_proto.published_ports import exclude, names_interface, place_of, ports_clash
 from orch_proto.registries import login_name, stack_of
 from orch_proto.specs_pb2 import (
@@ -112,6 +113,8 @@ def service(spec: ServiceSpec) -> Problems:
         yield from (f"{label}.{problem}" for problem in _update_config(update))
     yield from _endpoint(spec.endpoint)
     yield from _task(spec.task)
+    if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
+        yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
     unsupported = {
         "autoscale": spec.HasField("autoscale"),
         "schedule": spec.HasField("schedule"),

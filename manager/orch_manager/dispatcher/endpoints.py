@@ -12,6 +12,9 @@ from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
 from orch_proto.placeholders import NodeFacts, expand
 from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
 
+#: RFC 1035, section 2.3.4. Endpoints go to every node of a network, so their size must be limited.
+_DNS_NAME_LENGTH = 253
+
 
 def alias_in_stack(service: Service, stack: Stack | None) -> str:
     """The name that neighbours in the stack use: "web" of "shop_web"; empty outside a stack."""
@@ -123,7 +126,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
                 node_id=task.node_id,
                 hostname=f"{task.service_name}.{slot_of(task)}.{task.id}",
                 data_path_address=node.description.data_path_address,
-                given_hostname=expand(task.spec.container.hostname, task, NodeFacts.of(node)),
+                given_hostname=expand(task.spec.container.hostname, task, NodeFacts.of(node))[:_DNS_NAME_LENGTH],
             )
             (there.endpoints if gets_traffic(task) else there.silent).append(endpoint)
 

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -11,9 +12,12 @@ from orch_manager.scheduler.volumes import local_volumes
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task, VolumeClaim
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_rpc import logs
 
+_log = logs.get("volumes")
 #: States in which a program may have written data. A rejected task never ran, so its slot may try another node.
 _STARTED: Final = (states.STARTING, states.RUNNING, states.COMPLETE, states.FAILED)
 #: Volume, service name and slot.
@@ -72,7 +76,27 @@ class VolumeClaimRecorder:
             claim for key, claim in claims.items() if key not in moved and not (claim.released and key[0] in in_use)
         ]
         added = [key for key, node_id in self._pending.items() if node_id == node.id and key not in claims]
-        return kept + [VolumeClaim(volume=volume, service_name=name, slot=slot) for volume, name, slot in added]
+        return kept + _fitting_claims(node.id, kept, added)
+
+
+def _fitting_claims(node_id: str, kept: Sequence[VolumeClaim], added: Sequence[_Key]) -> list[VolumeClaim]:
+    """Returns the new claims that fit. A node too large for a transaction would block every control loop."""
+    by_service: Counter[str] = Counter()
+    for claim in kept if added else ():
+        by_service[claim.service_name] += claim.ByteSize()
+    free_bytes = defaults.NODE_CLAIMS_BYTES - by_service.total()
+    fitting, refused = [], set()
+    for volume, name, slot in added:
+        claim = VolumeClaim(volume=volume, service_name=name, slot=slot)
+        if claim.ByteSize() > min(free_bytes, defaults.SERVICE_CLAIMS_BYTES - by_service[name]):
+            refused.add(name)
+            continue
+        free_bytes -= claim.ByteSize()
+        by_service[name] += claim.ByteSize()
+        fitting.append(claim)
+    for name in sorted(refused):
+        _log.warning("volume.claims_full", node=node_id, service=name, todo="remove unused volumes: orch volume rm")
+    return fitting
 
 
 def set_claims(node: Node, claims: Sequence[VolumeClaim]) -> None:

@@ -1,0 +1,89 @@
+"""A task cannot use the agent's work on its files, logs or templates against the node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from orch_agent import logs
+from orch_agent.containers import processes
+from orch_agent.errors import TaskFailure
+from orch_agent.images.merged import MergedTree, Node
+from orch_agent.task.contents import Contents
+from orch_agent.volumes import VolumeStore
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Config, Task
+from orch_proto.placeholders import NodeFacts
+from orch_proto.specs_pb2 import ConfigSpec
+from unit.agent.test_logs import line, options, wanted_records
+
+
+def test_populating_a_volume_follows_no_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another task that swaps a directory for a link during the copy cannot redirect it to the host."""
+    source, host, volume = tmp_path / "layer/data/dir", tmp_path / "host", tmp_path / "volumes/shared/_data"
+    for directory in (source, host):
+        directory.mkdir(parents=True)
+        (directory / "canary").write_text(directory.name)
+    (source / "a").symlink_to(host / "canary")
+    os.mkfifo(source / "pipe")
+    before = (host / "canary").stat()
+    walk = MergedTree.walk
+
+    def walk_and_swap(tree: MergedTree, top: Node) -> Iterator[Node]:
+        for node in walk(tree, top):
+            if node.path.endswith("canary"):
+                (volume / "dir").rename(volume / "moved")
+                (volume / "dir").symlink_to(host)
+            yield node
+
+    monkeypatch.setattr(MergedTree, "walk", walk_and_swap)
+    VolumeStore(tmp_path / "volumes").ensure("shared", image_layers=[str(tmp_path / "layer")], image_path="/data")
+    assert (host / "canary").read_text() == "host"
+    assert (host / "canary").stat().st_ctime_ns == before.st_ctime_ns
+    assert sorted(path.name for path in (volume / "moved").iterdir()) == ["a", "canary", "pipe"]
+
+
+def test_top_reads_only_a_regular_passwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The agent has no device rules, so it must not open a special file that a task put at /etc/passwd."""
+    (tmp_path / "etc").mkdir()
+    os.mknod(tmp_path / "etc/passwd", stat.S_IFIFO | 0o600)
+    with (tmp_path / "etc/passwd").open("r+b", buffering=0) as special:
+        special.write(b"canary:x:0:0\n")
+        real_open = os.open
+        monkeypatch.setattr(
+            os, "open", lambda path, flags: real_open(tmp_path if path == "/proc/0/root" else path, flags)
+        )
+        assert processes.user_names(0) == {}
+    assert processes.user_names(os.getpid())[0] == "root"
+
+
+def test_a_file_template_cannot_fill_the_memory() -> None:
+    """A template that includes itself many times fails its task."""
+    config = Config(spec=ConfigSpec(templated=True, data=b'{{config "c"}}' * 2000))
+    task = Task()
+    task.spec.container.configs.add(config_id="c", config_name="c")
+    with pytest.raises(TaskFailure, match="inserts more than"):
+        Contents(task, NodeFacts("n", "n"), {}, {"c": config}).of(config)
+
+
+def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Chunks and tails are limited in bytes, not only in lines."""
+    monkeypatch.setattr(defaults, "LOG_BATCH_BYTES", 100)
+    monkeypatch.setattr(defaults, "LOG_TAIL_BYTES", 10_000)
+    (tmp_path / "log").write_text(line("x" * 100, 1) * 400 + line("end", 2))
+
+    async def chunk_sizes() -> list[int]:
+        chunks = logs.stream_records(tmp_path / "log", options(), is_over=None)
+        return [sum(len(record.line) for record in chunk) async for chunk in chunks]
+
+    sizes = asyncio.run(chunk_sizes())
+    assert (max(sizes), sum(sizes)) == (100, 40_003)
+    note, *tail = wanted_records(tmp_path / "log", options(tail_lines=1))
+    assert note.stream == "orch"
+    assert tail[-1].line == b"end"
+    assert sum(len(record.line) for record in tail) <= 10_000

@@ -1,0 +1,86 @@
+"""A user who may deploy one stack cannot harm the managers or other stacks."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_manager.ca.scope import StackScope
+from orch_manager.control import validation
+from orch_manager.dispatcher.endpoints import _add_task
+from orch_manager.keepers.volume_claims import VolumeClaimRecorder
+from orch_manager.store.tables import State
+from orch_proto import defaults
+from orch_proto.control_pb2 import UpdateRequest
+from orch_proto.dispatcher_pb2 import ServiceOnNetwork
+from orch_proto.objects_pb2 import Node, Task, Volume, VolumeClaim
+from orch_proto.placeholders import fill_in
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME, TASK_STATE_RUNNING
+from orch_rpc.callers import Caller, CallerKind
+from orch_rpc.errors import PermissionDenied
+
+
+def test_a_volume_cannot_be_renamed_out_of_the_prefix() -> None:
+    """Another stack's external volume of that name would inherit tmpfs and lose its data."""
+    state, volume = State(), Volume(id="v1")
+    volume.spec.annotations.name = "team_data"
+    state.put(volume)
+    caller = Caller(CallerKind.USER, stack_prefix="team")
+    request = UpdateRequest(kind=OBJECT_KIND_VOLUME, id="v1")
+    request.spec.volume.driver_options.update(type="tmpfs", device="tmpfs")
+    request.spec.volume.annotations.name = "team_data"
+    StackScope(state)(caller, "Control/Update", request)
+    request.spec.volume.annotations.name = "bank_data"
+    with pytest.raises(PermissionDenied, match="bank_data"):
+        StackScope(state)(caller, "Control/Update", request)
+
+
+@pytest.mark.parametrize("services", [1, 100])
+def test_volume_claims_always_fit_into_a_transaction(services: int) -> None:
+    """A node too large to be written would stop all control loops. Existing claims are never displaced."""
+    recorder, existing = VolumeClaimRecorder(), VolumeClaim(volume="data", service_name="db", slot=1)
+    for slot in range(1, 101):
+        task = Task(service_name=f"s{slot % services}", slot=slot, node_id="n", desired_state=TASK_STATE_RUNNING)
+        task.status.state = TASK_STATE_RUNNING
+        for number in range(70):
+            task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"{number:0250}")
+        recorder.observe(Task, task.id, None, task)
+    claims = recorder._updated_claims(Node(id="n", volume_claims=[existing]))
+    assert Node(volume_claims=claims).ByteSize() < defaults.TRANSACTION_BYTES // (20 if services == 1 else 4)
+    assert existing in claims
+
+
+@pytest.mark.parametrize("field", ["hostname", "env", "source", "target", "options"])
+def test_template_bombs_are_refused(field: str) -> None:
+    """A specification of 700 kB must not expand to 5 GB in the leader or an agent."""
+    spec, bomb = ServiceSpec(), "{{.Service.Labels.a}}" * 10_000
+    spec.annotations.labels["a"] = "x" * 500_000
+    container = spec.task.container
+    if field == "env":
+        container.env.append(f"A={bomb}")
+    elif field == "options":
+        container.mounts.add().volume.driver.options["o"] = bomb
+    else:
+        setattr(container if field == "hostname" else container.mounts.add(), field, bomb)
+    assert any("templates may insert" in problem for problem in validation.service(spec))
+
+
+def test_templates_do_not_depend_on_the_call_stack() -> None:
+    """The policy check and the mount expand a template separately, and must get the same text."""
+
+    def at_depth(depth: int, text: str) -> str:
+        return at_depth(depth - 1, text) if depth else fill_in(text, "x")
+
+    for nesting in range(0, 1500, 50):
+        text = "{{" + "(" * nesting + ".Node.ID" + ")" * nesting + "}}"
+        assert at_depth(0, text) == at_depth(200, text)
+
+
+def test_a_huge_host_name_is_not_sent_to_other_nodes() -> None:
+    """A few such endpoints would exceed the message that carries the assignments of every stack."""
+    task, there = Task(service_labels={"a": "x" * 10_000}), ServiceOnNetwork()
+    task.spec.container.hostname = "{{.Service.Labels.a}}" * 200
+    task.networks.add(network_id="n", addresses=["10.0.0.2/24"])
+    _add_task(task, Node(), {"n": there})
+    size_bytes = there.ByteSize()
+    assert 0 < size_bytes < 1000
