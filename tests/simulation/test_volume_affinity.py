@@ -184,8 +184,10 @@ async def test_running_tasks_get_claims_after_an_upgrade(cluster: SimulatedClust
 async def test_a_deploy_recognizes_a_task_that_cannot_reach_its_data(cluster: SimulatedCluster) -> None:
     """The task counts as unplaced, so that the deploy fails without waiting for its timeout."""
     await cluster.apply(stack(database(on="node0")))
-    await asyncio.sleep(5)
-    assert is_unplaced(tasks(cluster)[0])
+    async with asyncio.timeout(10):
+        while not is_unplaced(tasks(cluster)[0]):  # noqa: ASYNC110 - polls in virtual time
+            await asyncio.sleep(0.0005)
+    assert "constraint node.id==node0 not met" in tasks(cluster)[0].status.message
 
 
 @simulated

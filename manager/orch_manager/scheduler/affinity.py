@@ -77,7 +77,7 @@ class Affinities:
             state = reason if states.node_is_up(info.node) else "down"
             return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
-        is_blocked = bool(reason) or task.desired_state != states.READY
+        is_blocked = may_fit_after_stops(self._demand, info) if reason else task.desired_state != states.READY
         if is_blocked and self.has_claim(task) and info.is_stopping_slot_of(task):
             return f"{waiting}: the previous task is still stopping"
         return f"{waiting} ({reason}); to start elsewhere without the data, set x-orch.volume: any" if reason else ""
