@@ -22,7 +22,7 @@ from orch_agent.mount_points import MountPoints
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.registry_logins import login_of
 from orch_agent.runtime import ContainerRequest
-from orch_agent.task import files, mounts, mtab, process
+from orch_agent.task import files, mounts, process
 from orch_agent.task.container_config import container_config, user_of
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.image_platform import task_platform
@@ -323,7 +323,6 @@ class Preparation:
         )
         made = mounts.make_mounts(task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted)
         upper, work = self._snapshots.prepare(task.id)
-        mtab.link_mtab(tuple(lower), upper, work)
         write_init_files(upper, lower)
         self.log_path(task.id).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(

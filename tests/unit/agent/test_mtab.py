@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.task.mtab import link_mtab
+from orch_agent.task.init_layer import write_init_files
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="setting owners needs root")
 @pytest.mark.parametrize("image", ["empty", "stale file", "linked etc"])
 def test_link_is_made_inside_the_layer(tmp_path: Path, image: str) -> None:
     """The link hides a stale file, stays inside the root, and survives a second preparation."""
-    lower, upper, work, outside = directories = [tmp_path / name for name in ("lower", "upper", "work", "outside")]
+    lower, upper, outside = directories = [tmp_path / name for name in ("lower", "upper", "outside")]
     for directory in directories:
         directory.mkdir()
     etc = upper / "etc"
@@ -23,6 +23,6 @@ def test_link_is_made_inside_the_layer(tmp_path: Path, image: str) -> None:
         (lower / "etc").symlink_to(outside)
         etc = upper / outside.relative_to("/")
     for _ in range(2):
-        link_mtab((str(lower),), str(upper), str(work))
+        write_init_files(str(upper), [str(lower)])
     assert (etc / "mtab").readlink() == Path("/proc/mounts")
     assert not list(outside.iterdir())
