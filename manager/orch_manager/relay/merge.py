@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -26,6 +27,8 @@ class LineMerger:
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         #: How many streams of each node are open.
         self._open: Counter[str] = Counter()
+        #: The time of each node's newest line.
+        self._newest_ns: dict[str, int] = {}
         self._now_s = now_s
         self._sequence = 0
         self._held: list[tuple[int, int, float, LogLine]] = []
@@ -41,10 +44,10 @@ class LineMerger:
 
     def add(self, node_id: str, lines: Iterable[LogLine]) -> None:
         """Lines of one node."""
-        del node_id
         arrived_s = self._now_s()
         for line in lines:
             self._sequence += 1
+            self._newest_ns[node_id] = max(self._newest_ns.get(node_id, 0), line.timestamp_unix_ns)
             heapq.heappush(self._held, (line.timestamp_unix_ns, self._sequence, arrived_s, line))
 
     def finish(self, node_id: str) -> None:
@@ -60,11 +63,12 @@ class LineMerger:
         return max(0.0, min(arrived_s for _, _, arrived_s, _ in self._held[:1]) + WINDOW_S - self._now_s())
 
     def take(self) -> list[LogLine]:
-        """The lines that need wait no longer. With one node they are in order already."""
+        """Returns the lines that every open node has passed, and those that have waited long enough."""
         lines = []
         now_s = self._now_s()
+        passed_ns = min((self._newest_ns.get(node_id, 0) for node_id in self._open), default=math.inf)
         while self._held and (
-            len(self._open) <= 1 or len(self._held) > _HELD_LINES or self._held[0][2] + WINDOW_S <= now_s
+            self._held[0][0] <= passed_ns or len(self._held) > _HELD_LINES or self._held[0][2] + WINDOW_S <= now_s
         ):
             lines.append(heapq.heappop(self._held)[3])
         return lines

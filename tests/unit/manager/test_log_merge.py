@@ -1,0 +1,21 @@
+"""The logs of several nodes are merged by time."""
+
+from __future__ import annotations
+
+from orch_manager.relay.merge import WINDOW_S, LineMerger
+from orch_proto.node_pb2 import LogLine
+
+
+def test_the_last_node_to_answer_is_merged_too() -> None:
+    """Lines wait for the last open stream until it has passed them, or until the window ends."""
+    now_s = 0.0
+    merger = LineMerger(lambda: now_s)
+    merger.begin("fast")
+    merger.begin("slow")
+    merger.add("fast", [LogLine(timestamp_unix_ns=at_ns) for at_ns in (2, 4)])
+    merger.finish("fast")
+    assert not merger.take()
+    merger.add("slow", [LogLine(timestamp_unix_ns=at_ns) for at_ns in (1, 3)])
+    assert [line.timestamp_unix_ns for line in merger.take()] == [1, 2, 3]
+    now_s = WINDOW_S
+    assert [line.timestamp_unix_ns for line in merger.take()] == [4]
