@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -73,7 +74,9 @@ def _is_map(field: Any) -> bool:
 
 def _word(field: Any, value: Any) -> object:
     if field.type == FieldDescriptor.TYPE_ENUM and field.enum_type is not None:
-        return field.enum_type.values_by_number[value].name.lower()
+        prefix = re.sub(r"(?<=.)(?=[A-Z])", "_", field.enum_type.name).upper()
+        name = field.enum_type.values_by_number[value].name.removeprefix(f"{prefix}_")
+        return "" if name == "UNSPECIFIED" else name.lower().replace("_", "-")
     return value
 
 
