@@ -247,6 +247,9 @@ FAULTY_NODE_FAILURES: Final = _integer(
 )
 FAULTY_NODE_WINDOW_MS: Final = _integer(_G, "window of those failures", 300_000, "ms", "default", "Swarm's")
 TASK_HISTORY_MAX: Final = _integer(_G, "most old tasks kept per slot", 1_000, "count", "limit", "bounds the store")
+JOB_VOLUME_CLAIMS: Final = _integer(
+    _G, "volume claims of a job", 16, "count", "limit", "per node and volume; keeps node objects small"
+)
 TASK_HISTORY: Final = _integer(_G, "old tasks kept per slot", 5, "count", "default", "Swarm's")
 
 # ---- agents and managers ---------------------------------------------------------------------------
@@ -413,6 +416,9 @@ _G = "Deploys"
 DEPLOY_TIMEOUT_MS: Final = _integer(_G, "--timeout", 600_000, "ms", "default", "the progress deadline of an update")
 DEPLOY_PRUNE_WAIT_MS: Final = _integer(
     _G, "wait for pruned objects", 30_000, "ms", "default", "then their removal continues in the background"
+)
+DEPLOY_ONE_SHOT_WAIT_MS: Final = _integer(
+    _G, "wait for a one-shot task", 30_000, "ms", "default", "for restart condition none, unless a monitor is set"
 )
 DEPLOY_RESTART_WAIT_MS: Final = _integer(
     _G, "wait for a restart", 10_000, "ms", "default", "with a longer restart delay, the first crash fails a deploy"

@@ -11,6 +11,7 @@ from orch_cli.deploy.convergence import is_unplaced
 from orch_manager import tasks as states
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.scheduler.volumes import stays_with_volumes
+from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
@@ -211,3 +212,20 @@ async def test_a_deploy_waits_for_room_that_a_stopping_task_holds(cluster: Simul
 def test_names_per_task_or_node_do_not_tie_a_task(name: str) -> None:
     """The placeholder is recognized anywhere in a template action."""
     assert not stays_with_volumes(database(volume=name).task)
+
+
+@simulated
+async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> None:
+    """Completions do not pile up claims on a shared volume. A volume per slot is always claimed."""
+    count = defaults.JOB_VOLUME_CLAIMS + 4
+    job = database("job", volume="work", on="node0")
+    job.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="part-{{.Task.Slot}}", target="/part")
+    job.ClearField("update")
+    job.mode.replicated_job.total_completions, job.mode.replicated_job.max_concurrent = count, count // 2
+    await cluster.apply(stack(job))
+    for _ in range(2):
+        await asyncio.sleep(2)
+        cluster.agents[0].end_programs(states.COMPLETE)
+    volumes = [claim.volume for node in cluster.store.all(Node) for claim in node.volume_claims]
+    assert volumes.count("work") == defaults.JOB_VOLUME_CLAIMS
+    assert sum(volume.startswith("part-") for volume in volumes) == count

@@ -273,6 +273,8 @@ async def _wait(
         return EXIT_OK
     if not arguments.quiet:
         _print_summary(outcome, name)
+    if outcome.warning:
+        print(outcome.warning, file=sys.stderr)
     if outcome.status != EXIT_OK:
         await _explain(stub, outcome, name, timeout_s)
     elif arguments.prune:

@@ -143,6 +143,8 @@ async def _wait(
     if outcome.detached:
         note("\nno longer waiting; the change goes on: `orch service ls` shows it")
         return EXIT_OK
+    if outcome.warning:
+        note(outcome.warning)
     is_back = {item.verdict for item in outcome.services} <= {Verdict.CONVERGED, Verdict.ROLLED_BACK}
     if going_back and outcome.services and is_back:
         return EXIT_OK

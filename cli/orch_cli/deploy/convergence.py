@@ -49,6 +49,7 @@ class ServiceProgress:
         failing_task: id of the task behind the reason when it failed; its output is worth a look.
         endpoint: how it is reached.
         completed: how many tasks of a job's current run have completed; None for other services.
+        unfinished: whether a new task that may be a one-shot task outlived the monitor period.
     """
 
     name: str
@@ -60,6 +61,7 @@ class ServiceProgress:
     failing_task: str = ""
     endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
     completed: int | None = None
+    unfinished: bool = False
 
     @property
     def achieved(self) -> int:
@@ -69,6 +71,8 @@ class ServiceProgress:
     @property
     def state(self) -> str:
         """The verdict as a word for the user."""
+        if self.unfinished and self.verdict is Verdict.CONVERGED:
+            return "still running"
         return "completed" if self.completed and self.verdict is Verdict.CONVERGED else self.verdict.value
 
 
@@ -95,6 +99,11 @@ def is_current(task: Task, service: Service) -> bool:
     return task.spec_version == service.spec_version
 
 
+def may_be_one_shot(service: Service) -> bool:
+    """Whether a service that is not a job looks like one: it may exit for good, and it publishes no port."""
+    return not is_job(service) and service.spec.task.restart.condition in _MAY_END and not service.spec.endpoint.ports
+
+
 def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     """How far one service has come; ``tasks`` are all of its tasks, old ones too."""
     if is_job(service):
@@ -103,6 +112,10 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     ended: list[Task] = []
     for task in tasks:
         (live if task.desired_state <= TaskState.TASK_STATE_RUNNING else ended).append(task)
+    if service.update_status.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
+        # A start-first update that tolerates failures leaves the old task where the new one failed.
+        failed = {slot_of(task) for task in _left_alone(service, [], ended)[1]}
+        live = [task for task in live if is_current(task, service) or slot_of(task) not in failed]
     current = [task for task in live if is_current(task, service)]
     if service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
         current = [task for task in current if task.spec.placement == service.spec.task.placement]
@@ -205,7 +218,9 @@ def _verdict(
 ) -> Verdict:
     state = service.update_status.state
     if state in _BY_UPDATE:
-        return _BY_UPDATE[state]
+        down = [task for task in live if task.status.state != TaskState.TASK_STATE_RUNNING]
+        is_broken = given_up or any(task.restart_count or is_unplaced(task) for task in down)
+        return Verdict.FAILED if is_broken and _BY_UPDATE[state] is Verdict.ROLLED_BACK else _BY_UPDATE[state]
     if service.waits_for:
         return Verdict.WAITING
     missing = [task for task in live if task.status.state < TaskState.TASK_STATE_RUNNING]
@@ -259,7 +274,7 @@ def _worst(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, 
     task = max(waiting, key=_trouble)
     why = task.status.error or task.status.message or state_word(task.status.state)
     if task.status.health.state == HealthState.HEALTH_STATE_UNHEALTHY:
-        why = f"unhealthy: {task.status.health.last_output.strip() or why}"
+        why = f"unhealthy: {task.status.health.last_output.strip() or 'the health check failed'}"
     elif task.status.state == TaskState.TASK_STATE_STARTING and task.status.health.failing_streak:
         output = task.status.health.last_output.strip()
         why = f"the health check failed {task.status.health.failing_streak} times" + (f": {output}" if output else "")

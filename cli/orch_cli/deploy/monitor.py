@@ -16,6 +16,7 @@ from orch_cli.deploy.convergence import (
     apply_dependencies,
     evaluate_services,
     is_current,
+    may_be_one_shot,
     short_name,
 )
 from orch_proto import defaults
@@ -23,6 +24,7 @@ from orch_proto.modes import Slot, is_job, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (
     HEALTH_STATE_HEALTHY,
+    RESTART_CONDITION_NONE,
     TASK_STATE_COMPLETE,
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
@@ -76,6 +78,8 @@ class TaskMonitor:
         self._up_since_s: dict[str, float] = {}
         #: Ended tasks that get another attempt, with the longest restart delay to wait for, in milliseconds.
         self._tolerated: dict[str, int] = {}
+        #: Ids of the tasks that were not yet stable at some time during this wait.
+        self._monitored: set[str] = set()
         self._is_first = True
 
     def evaluate(
@@ -100,9 +104,13 @@ class TaskMonitor:
                 continue
             left_s = {task.id: self._left_s(task, service, now_s) for task in own}
             unstable = [task for task in own if task.desired_state <= TASK_STATE_RUNNING and left_s[task.id] > 0]
+            self._monitored.update(task.id for task in unstable)
             if unstable and not is_job(service) and found[name].verdict is Verdict.CONVERGED:
-                reason = f"checking that new tasks stay up for {monitor_ms(service.spec.update) / 1000:g} s"
+                goal = "finish or stay up" if may_be_one_shot(service) else "stay up"
+                reason = f"checking that new tasks {goal} for {_period_s(service):g} s"
                 found[name] = replace(found[name], verdict=Verdict.WORKING, reason=reason)
+            elif not unstable and may_be_one_shot(service) and any(map(self._is_unfinished, own)):
+                found[name] = replace(found[name], unfinished=True)
             if restarts := _restarts(own, unstable):
                 restarting.append((service, restarts))
             elif found[name].verdict is Verdict.WORKING:
@@ -123,13 +131,17 @@ class TaskMonitor:
                 age_s = max(0.0, now_unix_s - since_ms / 1000) if self._is_first else 0.0
                 self._up_since_s[task.id] = now_s - age_s
 
+    def _is_unfinished(self, task: Task) -> bool:
+        is_running = task.status.state == task.desired_state == TASK_STATE_RUNNING
+        return is_running and task.id in self._monitored and task.status.health.state != HEALTH_STATE_HEALTHY
+
     def _left_s(self, task: Task, service: Service, now_s: float) -> float:
         """Seconds until the task is stable."""
         if task.status.state != TASK_STATE_RUNNING:
             return math.inf
         if task.status.health.state == HEALTH_STATE_HEALTHY:
             return 0.0
-        return self._up_since_s[task.id] + monitor_ms(service.spec.update) / 1000 - now_s
+        return self._up_since_s[task.id] + _period_s(service) - now_s
 
     def _judge_restarts(self, service: Service, progress: ServiceProgress, restarts: list[_Restart]) -> ServiceProgress:
         is_updating = service.update_status.state == UPDATE_STATE_UPDATING
@@ -145,6 +157,14 @@ class TaskMonitor:
             if repeated or (too_late and not is_updating):
                 return replace(progress, verdict=Verdict.FAILED, reason=crash.reason, failing_task=crash.ended.id)
         return progress
+
+
+def _period_s(service: Service) -> float:
+    """Returns how long new tasks are monitored. Servers commonly use on-failure, so only none extends the default."""
+    runs_once = may_be_one_shot(service) and service.spec.task.restart.condition == RESTART_CONDITION_NONE
+    if runs_once and not service.spec.update.HasField("monitor_ms"):
+        return defaults.DEPLOY_ONE_SHOT_WAIT_MS / 1000
+    return monitor_ms(service.spec.update) / 1000
 
 
 def _restarts(tasks: Sequence[Task], unstable: Sequence[Task]) -> list[_Restart]:

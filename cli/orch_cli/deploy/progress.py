@@ -102,7 +102,8 @@ class PlainProgress:
                 name = service.name.removeprefix(self._prefix)
                 goal = "running" if service.completed is None else "completed"
                 line = f"{stamp} {name} {service.achieved}/{service.wanted} {goal}"
-                restarts = f", restarted {service.restarts} times" if service.restarts else ""
+                times = "once" if service.restarts == 1 else f"{service.restarts} times"
+                restarts = f", restarted {times}" if service.restarts else ""
                 line += "" if word == goal else f", {word}"
                 print(f"{line}{restarts} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
@@ -143,6 +144,8 @@ class JsonProgress:
                 }
                 if service.completed is not None:
                     record["completed"] = service.completed
+                if service.unfinished:
+                    record["unfinished"] = True
                 if pull is not None:
                     record["transfer"] = {
                         "node": pull.node,
@@ -200,7 +203,7 @@ class TerminalProgress:
             "✔"
             if service.verdict is Verdict.CONVERGED
             else "✘"
-            if service.verdict in (Verdict.PAUSED, Verdict.ROLLED_BACK)
+            if service.verdict in (Verdict.FAILED, Verdict.PAUSED, Verdict.ROLLED_BACK)
             else "·"
         )
         # The figures of a download need the room of the bar.

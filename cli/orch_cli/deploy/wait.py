@@ -38,6 +38,15 @@ class Outcome:
     elapsed_s: float
     detached: bool = False
 
+    @property
+    def warning(self) -> str:
+        """Names the possible one-shot tasks whose exit status is not known yet; empty if there are none."""
+        names = ", ".join(service.name for service in self.services if service.unfinished)
+        return names and (
+            f"warning: still running, so the exit status is not known: {names}\n"
+            "         to wait for a one-shot task, use `deploy.mode: replicated-job`; for a server, add a health check"
+        )
+
 
 def judge(services: Sequence[ServiceProgress]) -> int | None:
     """The exit status that a state calls for; None: go on. What only waits for a node is judged by time."""

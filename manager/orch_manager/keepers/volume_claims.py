@@ -30,10 +30,13 @@ class VolumeClaimRecorder:
     def __init__(self) -> None:
         #: The node id of each claim that is still to be recorded.
         self._pending: dict[_Key, str] = {}
+        #: The names of the jobs among them.
+        self._jobs: set[str] = set()
 
     def reset(self, reader: Reader) -> None:
         """Looks at all tasks, including those started by a version that recorded no claims."""
         self._pending.clear()
+        self._jobs.clear()
         for task in sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms):
             self.observe(Task, task.id, None, task)
 
@@ -44,6 +47,8 @@ class VolumeClaimRecorder:
         if not isinstance(old, Task) or old.status.state not in _STARTED:
             for volume in local_volumes(new):
                 self._pending[volume, new.service_name, new.slot] = new.node_id
+                if new.HasField("job_iteration"):
+                    self._jobs.add(new.service_name)
 
     def has_work(self) -> bool:
         """Whether claims wait to be recorded."""
@@ -65,6 +70,7 @@ class VolumeClaimRecorder:
                 set_claims(edited, claims)
                 workspace.put(edited)
         self._pending.clear()
+        self._jobs.clear()
         return None
 
     def _updated_claims(self, node: Node) -> list[VolumeClaim]:
@@ -76,7 +82,14 @@ class VolumeClaimRecorder:
             claim for key, claim in claims.items() if key not in moved and not (claim.released and key[0] in in_use)
         ]
         added = [key for key, node_id in self._pending.items() if node_id == node.id and key not in claims]
-        return kept + _fitting_claims(node.id, kept, added)
+        wanted = []
+        counts = Counter((claim.volume, claim.service_name) for claim in kept)
+        for volume, name, slot in added:
+            counts[volume, name] += 1
+            # A job has a slot for every completion, and must not use up the node's room for claims.
+            if name not in self._jobs or counts[volume, name] <= defaults.JOB_VOLUME_CLAIMS:
+                wanted.append((volume, name, slot))
+        return kept + _fitting_claims(node.id, kept, wanted)
 
 
 def _fitting_claims(node_id: str, kept: Sequence[VolumeClaim], added: Sequence[_Key]) -> list[VolumeClaim]:

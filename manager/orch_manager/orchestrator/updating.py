@@ -44,6 +44,7 @@ class _Progress:
     outdated: list[Slot]
     in_flight: list[Slot]
     failed: list[Slot]
+    #: Slots that the update is done with, including failed ones.
     settled: list[Slot]
     #: Nodes of a global service that are not heard of, and have an older task.
     away: list[Slot]
@@ -81,6 +82,17 @@ def _up_since_ms(task: Task) -> int:
     return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
 
 
+def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
+    """Returns when the update moves on from a slot with these failed tasks: `delay` after the first failure."""
+    first = min(failures, key=lambda task: task.status.timestamp_unix_ms)
+    end_ms = first.status.timestamp_unix_ms + config.delay_ms
+    if not first.restart_count:
+        return end_ms
+    # A crash loop has pushed the first failure out of the history, so `end_ms` recedes with every restart.
+    begun = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
+    return min(end_ms, slots.situation.service.update_status.started_at_unix_ms + begun * config.delay_ms)
+
+
 def _measure(  # noqa: PLR0912 - one branch for each state of a slot
     slots: Slots, config: UpdateConfig, decisions: Decisions
 ) -> _Progress:
@@ -105,15 +117,22 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             overdue = situation.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
-        failed = overdue or any(_failed_in_update(task, config, started_ms) for task in fresh)
-        if failed and slots.takes_new(slot):
+        failures = [task for task in fresh if _failed_in_update(task, config, started_ms)]
+        if (overdue or failures) and slots.takes_new(slot):
             progress.failed.append(slot)
-        if running and any(states.awaits_limits(task) for task in running):
+            if failures and situation.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
+                decisions.wake_at(end_ms)
+                progress.in_flight.append(slot)
+            elif live or slots.is_exhausted(slot):
+                progress.settled.append(slot)
+        elif running and any(states.awaits_limits(task) for task in running):
             due_ms = started_ms + _deadline_ms(config)
-            decisions.wake_at(due_ms)
-            progress.in_flight.append(slot)
-            if situation.now_ms >= due_ms:
+            if situation.now_ms < due_ms:
+                decisions.wake_at(due_ms)
+                progress.in_flight.append(slot)
+            else:
                 progress.failed.append(slot)
+                progress.settled.append(slot)
         elif running:
             up_ms = max(_up_since_ms(task) for task in running)
             last_up = max(last_up, up_ms)
@@ -153,16 +172,16 @@ def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
         if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
     ]
     if not starts_first(config, situation.tasks):
-        _stop_blocking_tasks(slots, progress.in_flight, decisions)
+        _stop_blocking_tasks(slots, decisions)
     batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
     for slot in in_update_order(slots, progress.outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
     return decisions, None
 
 
-def _stop_blocking_tasks(slots: Slots, in_flight: Iterable[Slot], decisions: Decisions) -> None:
+def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
     """Frees a start-first update that found no room and was then changed to stop-first."""
-    for live in (slots.live[slot] for slot in in_flight):
+    for live in (tasks for slot, tasks in slots.live.items() if slots.takes_new(slot)):
         if any(task.status.state == states.PENDING and not slots.is_outdated(task) for task in live):
             reason = "makes room for its replacement"
             decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)]
@@ -235,9 +254,10 @@ def _judge(slots: Slots, config: UpdateConfig, progress: _Progress, decisions: D
     if situation.now_ms < end_ms:
         decisions.wake_at(end_ms)
         return None
+    failed = f", but {len(progress.failed)} of {slots.wanted} tasks failed" if progress.failed else ""
     if rolling_back:
-        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, "rollback completed")
-    return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, "update completed")
+        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}")
+    return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}")
 
 
 def _on_failure(

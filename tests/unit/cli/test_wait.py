@@ -120,3 +120,37 @@ def test_a_failure_ends_the_wait_beside_other_problems() -> None:
     )
     assert judge([failed, paused]) == 1
     assert is_stuck([failed, unplaced])
+
+
+@pytest.mark.parametrize(
+    ("condition", "monitor_s", "end_s"),
+    [
+        (types.RESTART_CONDITION_NONE, 0, 30),
+        (types.RESTART_CONDITION_NONE, 2, 2),
+        (types.RESTART_CONDITION_ON_FAILURE, 0, 5),
+    ],
+)
+def test_an_unfinished_one_shot_task_is_not_a_plain_success(
+    condition: types.RestartCondition.ValueType, monitor_s: int, end_s: int
+) -> None:
+    """A task that is never restarted is monitored longer by default. One that outlives the wait is pointed out."""
+    stack = Stack("migrate")
+    spec = stack.services["migrate"].spec
+    spec.task.restart.condition = condition
+    if monitor_s:
+        spec.update.monitor_ms = monitor_s * 1000
+    stack.start("migrate")
+    assert [stack.status(now_s) for now_s in (0, end_s - 0.1, end_s)] == [None, None, 0]
+    assert stack.progress[0].state == "still running"
+
+
+def test_servers_are_not_mistaken_for_one_shot_tasks() -> None:
+    """A published port or a passed health check marks a server, whatever its restart policy."""
+    stack = Stack("db", "web")
+    for service in stack.services.values():
+        service.spec.task.restart.condition = types.RESTART_CONDITION_NONE
+    stack.services["web"].spec.endpoint.ports.add(target_port=80)
+    stack.start("web")
+    stack.start("db").status.health.state = types.HEALTH_STATE_HEALTHY
+    assert [stack.status(0), stack.status(5)] == [None, 0]
+    assert [each.state for each in stack.progress] == ["converged", "converged"]
