@@ -8,13 +8,13 @@ set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
 
 isolate() {
-  mkdir -p /run/netns
+  mount -t tmpfs -o mode=755 run /run
+  mkdir /run/netns /run/lock
   # sysfs shows the links of the namespace that mounted it. The cgroup mounts wait in /run/netns while it is replaced.
   mount --move /sys/fs/cgroup /run/netns
   umount --lazy /sys
   mount -t sysfs sysfs /sys
   mount --move /run/netns /sys/fs/cgroup
-  mount -t tmpfs netns /run/netns
   # Mounts propagate between the namespaces that are created from here on, as on a host with systemd.
   mount --make-rshared /
 

@@ -64,9 +64,12 @@ class Host:
 
     def power_on(self) -> None:
         """Starts the kernel and returns at once; see `wait_for_boot`."""
+        # Each system call switches between two processes of this machine, which is cheaper on one CPU.
+        cpus = sorted(os.sched_getaffinity(0))
         with (self.folder / f"{self.name}.console").open("ab") as console:
             self._kernel = subprocess.Popen(
                 [
+                    "taskset", "--cpu-list", str(cpus[self.number % len(cpus)]),
                     "nsenter", f"--net={self.namespace}", machine.kernel(), "mem=1500M", f"uml_dir={self.folder}",
                     f"ubd0={self.folder}/{self.name}.cow,{self.image}/disk.img", "root=/dev/ubda", "rw",
                     f"eth0=tuntap,tap{self.number},02:00:00:00:25:{self.number:02x}", "net.ifnames=0",
