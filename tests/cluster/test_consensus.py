@@ -31,7 +31,7 @@ from orch_proto.control_pb2_grpc import ControlStub
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """Three managers, which run tasks as well."""
-    made = Playground(f"trio-{os.getpid()}", own_subnet(3), tmp_path_factory.mktemp("trio"), managers=3)
+    made = Playground(f"raft-{os.getpid()}", own_subnet(3), tmp_path_factory.mktemp("raft"), managers=3)
     with standing(made):
         build_test_image(made, Path(busybox))
         yield made

@@ -393,7 +393,7 @@ services:
       migrate: {{condition: service_completed_successfully}}
   migrate:
     image: test:1
-    command: ["sh", "-c", 'sleep 0.5; echo {version} > /shared/schema']
+    command: ["sh", "-c", 'sleep 3; echo {version} > /shared/schema']
     volumes: [shared:/shared]
     depends_on: [db]
   db:

@@ -56,6 +56,16 @@ class Downloads:
                 if now_s - path.stat().st_mtime > _STALE_S and _try_lock(file):
                     path.unlink()
 
+    def discard(self, blob: Descriptor) -> None:
+        """Remove an interrupted download that is no longer needed, unless another pull is using it."""
+        path = self._path(blob)
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            if _try_lock(file):
+                path.unlink()
+
+    def _path(self, blob: Descriptor) -> Path:
+        return self._folder / f"{digests.hex_of(blob.digest)}.part"
+
     @contextlib.contextmanager
     def fetched(
         self, client: RegistryClient, wanted: Descriptor, progress: Callable[[int], None]
@@ -71,7 +81,7 @@ class Downloads:
             RegistryError: it cannot be had. What there is of it stays for next time.
             DigestMismatch: it is not what it should be; nothing of it stays.
         """
-        path = self._folder / f"{digests.hex_of(wanted.digest)}.part"
+        path = self._path(wanted)
         with self._locked(path) as file:
             goes_on = path.stat().st_size > 0
             digest = self._complete(client, wanted, file, progress)

@@ -205,6 +205,7 @@ class _Layers:
         for layer, diff_id, chain_id in zip(manifest.layers, document.diff_ids, chains, strict=True):
             if self._store.layers.get(chain_id):
                 self._progress(f"{_short(layer)}: Already exists")
+                self._downloads.discard(layer)
             else:
                 missing.append((layer, diff_id, chain_id))
         total_bytes = sum(layer.size_bytes for layer, _, _ in missing)
