@@ -64,6 +64,8 @@ class NetworkSync:
         self._alive = alive
         self._held = Holdings()
         self._assigned = False
+        #: False under a leader of an older version, which does not send the cluster's subnets.
+        self._knows_subnets = False
         self._all_dirty = False
         self._dirty_services: set[str] = set()
         self._told_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
@@ -97,6 +99,8 @@ class NetworkSync:
         held = self._held
         self._told_keys = None
         await self._tell_keys()
+        if self._knows_subnets:
+            await self._tell(protocol.OP_SUBNETS_SET, subnets=self._held.cluster_subnets)
         wanted = {network.id: network for network in map(self._wanted, held.networks.values()) if network is not None}
         for network in wanted.values():
             await self._tell(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
@@ -198,6 +202,9 @@ class NetworkSync:
         self._to_confirm = confirm or self._to_confirm
         self._all_dirty |= delta.complete or (self._telling.locked() and bool(delta.services_removed))
         requests = []
+        if delta.subnets_changed:
+            self._knows_subnets = True
+            requests.append(self._start(protocol.OP_SUBNETS_SET, {"subnets": held.cluster_subnets}))
         for network_id in delta.networks:
             network = self._wanted(held.networks[network_id])
             if network is not None:

@@ -73,6 +73,10 @@ class NetworkClient:
         """Forget a network that no task and no port uses."""
         self.call(protocol.OP_NETWORK_REMOVE, id=network_id)
 
+    def subnets_set(self, subnets: Iterable[str]) -> None:
+        """Replace the cluster's subnets, which routers never forward to the node."""
+        self.call(protocol.OP_SUBNETS_SET, subnets=list(subnets))
+
     def attach(self, task: Task) -> str:
         """Attach a task; returns the path of its namespace."""
         return protocol.read_attached(self.call(protocol.OP_ATTACH, task=to_json(task)))

@@ -18,6 +18,7 @@ from functools import partial
 
 from orch_network import limits
 from orch_network.addresses import IPV6, family_of, parse_address
+from orch_network.cluster_subnets import ClusterSubnets
 from orch_network.counters import Counters
 from orch_network.dns.resolver import Resolver, View
 from orch_network.dns.upstream import Servers
@@ -114,6 +115,7 @@ class Engine:
         self.wires = Wires()
         self.encryption = Encryption(self.namespaces, places.encryption)
         self.routers: dict[str, Router] = {}
+        self.cluster_subnets = ClusterSubnets(store, self.routers)
         self.zones: dict[str, Zone] = {}
         self.tasks: dict[str, Task] = {}
         self.services = Services(store, self.zones, find_router=self.router, forget_flows=self.forget_flows_soon)
@@ -196,6 +198,7 @@ class Engine:
     def complete_router(self, router: Router) -> list[tuple[str, str]]:
         """Make a router what it should be, its VXLAN device included; returns (kind, what was wrong)."""
         found: list[tuple[str, str]] = []
+        router.block_subnets(self.cluster_subnets.subnets)
         carrier = self._encrypting_carrier(router)
         if router.lacks_overlay():
             self.node.carry(router, carrier)

@@ -13,6 +13,8 @@ MAX_CLIENTS: Final = 64
 """Control connections at a time; the agent needs one."""
 MAX_NETWORKS: Final = 1024
 """Networks on one node; each costs a namespace and two netlink sockets."""
+MAX_CLUSTER_SUBNETS: Final = 32_768
+"""Subnets in the whole cluster; each costs one route in every router."""
 MAX_TASKS: Final = 4096
 """Tasks on one node; each costs a namespace and two DNS sockets."""
 MAX_NETWORKS_PER_TASK: Final = 32
@@ -33,6 +35,8 @@ MIN_IPV6_MTU: Final = 1280
 """RFC 8200; the kernel takes IPv6 off links with a smaller one."""
 
 RECONCILE_EVERY_S: Final = 30.0
+FIREWALL_CHECK_INTERVAL_S: Final = 0.1
+"""Minimum time between two checks of the node's tables while the host's firewall keeps changing."""
 POOL_SIZE: Final = 8
 """Task namespaces made in advance, and as many with a link for each of ``POOL_NETWORKS``; about 100 kB of kernel memory
 each. Takes 0.8 ms off a container's start."""
@@ -87,3 +91,15 @@ PROXY_FOLDER: Final = "proxy"
 """Where, below the network process' folder, the proxy finds what it is to do."""
 PROXY_WARD: Final = "proxy"
 """What the keeper calls the proxy."""
+
+MIN_CONNTRACK_TIMEOUTS_S: Final = {
+    # RFC 5382, REQ-5: 2 h 4 min until both sides have closed, which outlasts TCP keepalive. The kernel's is 60 s.
+    "tcp_timeout_close_wait": 7440,
+    # RFC 5382, REQ-5: 4 min while closing. Retransmissions are up to 120 s apart; the kernel's are 120 s and 30 s.
+    "tcp_timeout_fin_wait": 240,
+    "tcp_timeout_last_ack": 240,
+    # RFC 4787, REQ-5: at least 2 min, and 5 min recommended. The kernel's are 30 s and 120 s.
+    "udp_timeout": 120,
+    "udp_timeout_stream": 300,
+}
+"""How long a silent flow keeps its address translation, by the name of the sysctl after ``nf_conntrack_``."""

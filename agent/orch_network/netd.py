@@ -28,10 +28,11 @@ from orch_network.dns.resolver import Resolver
 from orch_network.dns.upstream import Upstream
 from orch_network.engine import Engine, Places
 from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
+from orch_network.firewall_watch import FirewallWatch
 from orch_network.keeper_store import KeeperStore
 from orch_network.loop import Loop
 from orch_network.operations import make_operations
-from orch_network.reconcile import Patrol, Repair, reconcile, remove_everything, restore
+from orch_network.reconcile import Patrol, Repair, reconcile, remove_everything, repair_node_tables, restore
 from orch_network.store import WantedStore
 
 _LISTENER = "listener"
@@ -90,6 +91,7 @@ class Netd:
             os.close(fd)
             self._keeper.drop(name)
         self._prepare_node()
+        self._firewall_watch = FirewallWatch(self.loop, self._on_firewall_change)
         for repair in reconcile(self.engine):
             self._log_repair(repair)
         Patrol(self.engine, self._log_repair).start()
@@ -143,6 +145,10 @@ class Netd:
     def _shutdown(self, remove: bool) -> None:  # noqa: FBT001 - the one argument of a callback
         self._remove = remove
         self.loop.stop()
+
+    def _on_firewall_change(self) -> None:
+        for repair in repair_node_tables(self.engine):
+            self._log_repair(repair)
 
     def _log_repair(self, repair: Repair) -> None:
         self.log("repaired", kind=repair.kind, detail=repair.detail)

@@ -10,8 +10,9 @@ import socket
 from collections.abc import Collection, Iterable, Mapping
 
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Family, family_of, mac_of, parse_address
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of, parse_address
 from orch_network.claims import PortClaims
+from orch_network.conntrack_timeouts import raise_timeouts
 from orch_network.digest import short_digest
 from orch_network.errors import KernelError, LimitExceeded
 from orch_network.kernel import conntrack, netns, vxlan
@@ -28,6 +29,10 @@ from orch_network.tables import change_elements, repair_elements, repair_ruleset
 _FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
 _LOOPBACK6 = bytes(15) + b"\1"
 _POLICY_DROP = 0
+_UPLINK_POOLS = (
+    Subnet(limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH),
+    Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6),
+)
 
 
 def uplink_name(root: str, network_id: str) -> str:
@@ -111,7 +116,19 @@ class NodeTable:
     def repair(self) -> list[tuple[str, str]]:
         """Make the table what it should be; returns (kind, what was wrong)."""
         found = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
-        return found + [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
+        found += [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
+        if found:
+            # Only a flow's first packet passes the NAT rules: flows that began without them would never recover.
+            conntrack.forget_untranslated(self._nftables.netlink, self._family, self._needs_translation)
+        return found
+
+    def _needs_translation(self, flow: conntrack.Direction) -> bool:
+        port = flow.protocol.ljust(4, b"\0") + flow.destination_port.ljust(4, b"\0")
+        return (
+            port in self._elements[NODE_PUBLISHED]
+            or flow.destination + port in self._elements[NODE_PUBLISHED_AT]
+            or any(flow.source in pool for pool in _UPLINK_POOLS)
+        )
 
 
 def _nothing_published() -> dict[str, dict[bytes, bytes]]:
@@ -207,6 +224,7 @@ class NodeSide:
             found.append(("node-sysctl", "net.ipv4.ip_forward was off"))
         if IPV6 in self._tables and forward_ipv6():
             found.append(("node-sysctl", "net.ipv6.conf.all.forwarding was off"))
+        found += [("node-sysctl", f"{name} was too short") for name in raise_timeouts()]
         links = rt.links_by_name(self._link)
         present = self._read_entries()
         wanted = {router.link_name: router for router in routers}

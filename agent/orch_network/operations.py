@@ -46,6 +46,10 @@ def _network_operations(engine: Engine) -> dict[str, Operation]:
         engine.network_remove(network_id)
         return _DONE
 
+    def subnets_set(message: dict[str, Any]) -> Answer:
+        engine.cluster_subnets.replace(message)
+        return _DONE
+
     def attach(message: dict[str, Any]) -> Answer:
         fields = Fields(message, "attach")
         task = fields.value("task", read_task)
@@ -62,6 +66,7 @@ def _network_operations(engine: Engine) -> dict[str, Operation]:
     return {
         protocol.OP_NETWORK_SET: network_set,
         protocol.OP_NETWORK_REMOVE: network_remove,
+        protocol.OP_SUBNETS_SET: subnets_set,
         protocol.OP_ATTACH: attach,
         protocol.OP_DETACH: detach,
     }

@@ -111,6 +111,11 @@ def reconcile(engine: Engine) -> list[Repair]:
     return repairs
 
 
+def repair_node_tables(engine: Engine) -> list[Repair]:
+    """Repair only the node's nftables tables. This costs one request if only orch has changed the ruleset."""
+    return _run(engine, engine.node.repair_table)
+
+
 class Patrol:
     """A pass every 30 s, one step per turn of the loop, so that names and requests are answered in between."""
 

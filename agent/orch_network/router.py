@@ -11,7 +11,8 @@ import time
 from collections.abc import Iterable, Mapping
 
 from orch_network import limits
-from orch_network.addresses import IPV6, Family
+from orch_network.addresses import IPV6, Family, Subnet
+from orch_network.conntrack_timeouts import raise_timeouts
 from orch_network.errors import KernelError
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
@@ -134,7 +135,7 @@ class Router:
             if present not in (value, ""):
                 netns.write_sysctl(name, value)
                 changed.append(name)
-        return changed
+        return changed + raise_timeouts()
 
     def _learn(self) -> None:
         """Take the owners of slots and the free link numbers from the kernel: a restart moves no flow."""
@@ -151,6 +152,10 @@ class Router:
         self.overlay.remotes.change({service.id: service for service in services})
         for side in self.sides:
             side.balancing.restore(services, ports)
+
+    def block_subnets(self, subnets: frozenset[Subnet]) -> None:
+        """Replace the subnets that are never forwarded to the node."""
+        self._routing.block(subnets)
 
     def close(self) -> None:
         """Let go of fds; the namespace stays as long as it is mounted."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from orch_network import limits
-from orch_network.addresses import IPV6, Family, family_of, format_address
+from orch_network.addresses import IPV6, Family, Subnet, family_of, format_address
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NetlinkSocket
 from orch_network.overlay import MESH_TABLE, Overlay
@@ -46,12 +46,24 @@ class Routing:
         self._uplink = uplink
         self._overlay = overlay
         self._tasks = tasks
+        self._blocked: frozenset[Subnet] = frozenset()
         self._seen: dict[Family, int] = {}
         """What the routes of a family looked like when they were those wanted; none after other ones were wanted."""
 
     def distrust(self) -> None:
         """Other routes may be wanted now than at the last look."""
         self._seen.clear()
+
+    def block(self, subnets: frozenset[Subnet]) -> None:
+        """Replace the unreachable subnets. Routes to tasks are more specific, so subnets may overlap."""
+        if subnets == self._blocked:
+            return
+        before, self._blocked = self._blocked, subnets
+        self.distrust()
+        for side in self._sides:
+            added = _unreachable_routes(subnets - before, side.family)
+            removed = _unreachable_routes(before - subnets - {side.subnet}, side.family)
+            self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
 
     def repair(self, links: Mapping[str, rt.Link]) -> Found:
         """One pass; ``links`` are those of the namespace by name."""
@@ -100,7 +112,7 @@ class Routing:
         ]
 
     def _wanted_routes(self, side: Side, links: Mapping[str, rt.Link]) -> list[rt.Route]:
-        routes = [rt.Route(side.subnet.network, side.subnet.prefix_length, kind=rt.RTN_UNREACHABLE)]
+        routes = _unreachable_routes(self._blocked | {side.subnet}, side.family)
         uplink = links.get(limits.ROUTER_UPLINK)
         if uplink is not None:
             outward = rt.Route(side.family.any_address, 0, uplink.index, side.next_hop)
@@ -147,6 +159,14 @@ class Routing:
             ("router-neighbour", f"neighbour {format_address(neighbour.address)} was missing or differed")
             for neighbour in missing
         ] + [("stale-neighbour", f"neighbour {format_address(neighbour.address)} leads nowhere") for neighbour in stale]
+
+
+def _unreachable_routes(subnets: frozenset[Subnet], family: Family) -> list[rt.Route]:
+    return [
+        rt.Route(subnet.network, subnet.prefix_length, kind=rt.RTN_UNREACHABLE)
+        for subnet in subnets
+        if family_of(subnet.network) is family
+    ]
 
 
 def _route_key(route: rt.Route) -> tuple[bytes, int, int]:

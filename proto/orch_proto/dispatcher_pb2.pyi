@@ -719,6 +719,7 @@ class AssignmentSet(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
+    CLUSTER_SUBNETS_FIELD_NUMBER: _builtins.int
     type: Global___AssignmentSetType.ValueType
     applies_to: _builtins.str
     results_in: _builtins.str
@@ -728,6 +729,10 @@ class AssignmentSet(_message.Message):
     """The agent is to say `applied` once its network is so."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignmentChange]: ...
+    @_builtins.property
+    def cluster_subnets(self) -> Global___ClusterSubnets:
+        """Present in the last part of a COMPLETE set, and whenever the subnets have changed."""
+
     def __init__(
         self,
         *,
@@ -737,14 +742,39 @@ class AssignmentSet(_message.Message):
         changes: _abc.Iterable[Global___AssignmentChange] | None = ...,
         more: _builtins.bool = ...,
         confirm: _builtins.bool = ...,
+        cluster_subnets: Global___ClusterSubnets | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "confirm", b"confirm", "more", b"more", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "more", b"more", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AssignmentSet: _TypeAlias = AssignmentSet  # noqa: Y015
+
+@_typing.final
+class ClusterSubnets(_message.Message):
+    """The subnets of all overlay and bridge networks, including networks that the node does not have."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBNETS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In CIDR notation, sorted."""
+
+    def __init__(
+        self,
+        *,
+        subnets: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subnets", b"subnets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterSubnets: _TypeAlias = ClusterSubnets  # noqa: Y015
 
 @_typing.final
 class AssignmentChange(_message.Message):

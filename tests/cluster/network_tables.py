@@ -64,12 +64,13 @@ def present(path: Path, known: frozenset[str]) -> Tables:
         routes = [route for body in link.dump(rt.list_routes(IPV4)) if (route := rt.read_route(body)) is not None]
         neighbours = [rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(IPV4))]
         forwarding = [vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding())]
+        own = [rt.read_address(body) for body in link.dump(rt.list_addresses(IPV4))]
         slots = nftables.elements(limits.TABLE, ROUTER_BACKENDS).values()
     finally:
         link.close()
         nftables.close()
-    subnet = next(route for route in routes if route.kind == rt.RTN_UNREACHABLE)
-    network = format_address(subnet.destination).rpartition(".")[0]
+    gateway = next(address for _, address, prefix_length in own if prefix_length == IPV4.bits)
+    network = format_address(gateway).rpartition(".")[0]
     return Tables(
         links=frozenset(each.alias for each in links if each.name.startswith(limits.TASK_LINK_PREFIX) and each.alias),
         routes=frozenset(

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground, wait_for
+from network.netlab import tool
 from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
 from orch_proto import objects_pb2, types_pb2
@@ -449,3 +450,18 @@ def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
     finally:
         three.heal()
     assert examined(three) == {}
+
+
+def test_routers_block_networks_that_their_node_does_not_have(three: Playground) -> None:
+    """Every router has an unreachable route for a network without tasks, from its creation to its removal."""
+    routers = [path for node in three.nodes for path in node.run_dir.glob("network/netns/net-*")]
+
+    def blocked() -> set[bool]:
+        return {"unreachable 198.51.100.0/24" in tool(str(path), "ip", "route") for path in routers if path.exists()}
+
+    three.orch("network", "create", "--subnet", "198.51.100.0/24", "elsewhere")
+    try:
+        wait_for(lambda: blocked() == {True}, "the subnet is blocked")
+    finally:
+        three.orch("network", "rm", "elsewhere")
+    wait_for(lambda: blocked() == {False}, "the subnet is released")

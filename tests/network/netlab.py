@@ -13,6 +13,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
@@ -25,6 +26,7 @@ from orch_network.protocol import Endpoint, Network, Service, Task, TaskAddress
 
 T = TypeVar("T")
 POLL_S = 0.02
+FIREWALL = str(Path(__file__).parents[2] / "deploy/firewall.nft")
 _LIMIT_S = 20.0
 _libc = ctypes.PyDLL(None, use_errno=True)
 

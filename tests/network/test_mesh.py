@@ -1,4 +1,4 @@
-"""A published port on a node whose own tasks do not serve it."""
+"""A published port on a node whose own tasks do not serve it. Both nodes run the shipped firewall."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FRONT, ask, service, task, udp_socket
+from network.netlab import FIREWALL, FRONT, ask, service, task, tool, udp_socket
 from orch_network.protocol import PublishedPort, Remote
 
 ENTRY, HOME = "203.0.113.1", "203.0.113.2"
@@ -22,6 +22,7 @@ def entry(lab: Lab) -> Iterator[Lab]:
     try:
         lab.wire_to(home, ENTRY, HOME)
         for each in (lab, home):
+            tool(each.node_path, "nft", "-f", FIREWALL)
             each.start()
         web = service("web", "10.0.1.2", ("web", "10.0.1.10"))
         with home.connect() as there:

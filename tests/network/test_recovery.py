@@ -166,9 +166,12 @@ def test_what_is_broken_by_hand_is_repaired_and_counted(lab: Lab, net: NetworkCl
     _stack(lab, net)
     assert net.reconcile() == []
     break_it, kind = BREAKAGES[name]
+    before = net.stats()["repairs"].get(kind, 0)
     break_it(lab)
-    assert kind in {repair["kind"] for repair in net.reconcile()}
-    assert net.stats()["repairs"][kind] >= 1
+    repaired = {repair["kind"] for repair in net.reconcile()}
+    if kind not in {"node-table", "node-elements"}:  # the firewall watch may have repaired these already
+        assert kind in repaired
+    assert net.stats()["repairs"][kind] > before
     assert net.reconcile() == []
     _check_stack(lab)
 

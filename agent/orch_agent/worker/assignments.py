@@ -25,6 +25,8 @@ class Holdings:
     networks: dict[str, objects.Network] = field(default_factory=dict)
     volumes: dict[str, objects.Volume] = field(default_factory=dict)
     services: dict[str, dispatcher.ServiceEndpoints] = field(default_factory=dict)
+    #: The subnets of all overlay and bridge networks in the cluster.
+    cluster_subnets: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -32,6 +34,7 @@ class Delta:
     """Ids that an applied set touched; removals of tasks and networks apart, since they mean work."""
 
     complete: bool = False
+    subnets_changed: bool = False
     tasks: set[str] = field(default_factory=set)
     tasks_removed: set[str] = field(default_factory=set)
     networks: set[str] = field(default_factory=set)
@@ -75,6 +78,9 @@ class Assignments:
         for part in parts:
             for change in part.changes:
                 self._change(change, delta)
+        if received.HasField("cluster_subnets"):
+            self.held.cluster_subnets = tuple(received.cluster_subnets.subnets)
+            delta.subnets_changed = True
         if delta.complete:
             delta.tasks_removed |= before.tasks.keys() - self.held.tasks.keys()
             delta.networks_removed = before.networks.keys() - self.held.networks.keys()

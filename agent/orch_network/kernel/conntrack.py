@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from orch_network.addresses import IPV4, IPV6, Family
@@ -20,6 +20,7 @@ _TUPLE_IP, _TUPLE_PROTO = 1, 2
 _IP_SOURCE, _IP_DESTINATION = {IPV4: 1, IPV6: 3}, {IPV4: 2, IPV6: 4}
 _PROTO_NUMBER, _PROTO_SOURCE, _PROTO_DESTINATION = 1, 2, 3
 _SEEN_REPLY = 1 << 1  # IPS_SEEN_REPLY, linux/netfilter/nf_conntrack_common.h
+_TRANSLATED = 1 << 4 | 1 << 5  # IPS_NAT_MASK
 _PACKETS = 1  # CTA_COUNTERS_PACKETS
 _UDP = bytes((17,))
 
@@ -122,6 +123,20 @@ def forget_flows(
     netlink.execute(doomed)
     found.count = len(doomed)
     return found
+
+
+def forget_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
+    """Delete the entries without NAT and without a reply whose original direction ``matches``."""
+    header = struct.pack(">BBH", family.number, 0, 0)
+    entries = (parse_attributes(body, 4) for body in _list(netlink, family))
+    netlink.execute(
+        [
+            _deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b""))
+            for entry in entries
+            if not int.from_bytes(entry.get(_STATUS, b""), "big") & (_SEEN_REPLY | _TRANSLATED)
+            and matches(Direction.read(entry[_TUPLE_ORIG], family))
+        ]
+    )
 
 
 def _waits_for_answer(entry: dict[int, bytes]) -> bool:

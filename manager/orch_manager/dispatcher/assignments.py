@@ -22,6 +22,7 @@ from orch_proto.dispatcher_pb2 import (
     AssignmentChange,
     AssignmentSet,
     AssignmentSetType,
+    ClusterSubnets,
     ServiceEndpoints,
 )
 from orch_proto.image_mounts import all_images
@@ -69,6 +70,7 @@ class NodeAssignments:
         self._services: dict[str, ServiceEndpoints] = {}
         #: The network that this node has for the published ports of a service, by service.
         self._meshed: dict[str, str] = {}
+        self._subnets: ClusterSubnets | None = None
         self._dirty_tasks: dict[str, None] = {}
         self._dirty_objects: dict[Key, None] = {}
         self._dirty_services: dict[str, None] = {}
@@ -92,7 +94,12 @@ class NodeAssignments:
         if (kind, object_id) in self._objects:
             self._dirty_objects[(kind, object_id)] = None
             return True
-        return False
+        return kind is Network  # every node needs the subnets of all networks
+
+    def changed_subnets(self) -> ClusterSubnets | None:
+        """Returns the cluster's subnets, or None if they are the same as at the last call."""
+        before, self._subnets = self._subnets, self._book.subnets()
+        return None if before == self._subnets else self._subnets
 
     @staticmethod
     def _concerns_agent(old: StoreObject | None, new: StoreObject | None) -> bool:

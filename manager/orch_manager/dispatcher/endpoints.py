@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_manager import tasks as states
 from orch_manager.store.tables import Reader
-from orch_proto.dispatcher_pb2 import DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
+from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
 from orch_proto.families import by_family
 from orch_proto.modes import slot_of
 from orch_proto.network_needs import DIRECT_DRIVERS
@@ -137,6 +137,14 @@ class EndpointBook:
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._described: dict[str, ServiceEndpoints | None] = {}
+        self._subnets: ClusterSubnets | None = None
+
+    def subnets(self) -> ClusterSubnets:
+        """Returns the subnets that exist only inside the cluster. Those of macvlan and ipvlan belong to a LAN."""
+        if self._subnets is None:
+            routed = (each for each in self._reader.all(Network) if each.spec.driver not in DIRECT_DRIVERS)
+            self._subnets = ClusterSubnets(subnets=sorted({pool.subnet for each in routed for pool in each.ipam.pools}))
+        return self._subnets
 
     def get(self, service_id: str) -> ServiceEndpoints | None:
         """The service now; None when it is gone."""
@@ -152,6 +160,7 @@ class EndpointBook:
     def clear(self) -> None:
         """Anything may have changed."""
         self._described.clear()
+        self._subnets = None
 
 
 def changes_endpoints(old: Task | None, new: Task | None) -> bool:

@@ -180,12 +180,15 @@ class _Stream:
         changes = self._changes(complete=complete)
         all_told = not self._session.assignments.services_wait
         confirm = all_told and self._hub.partings.told(self._session.node_id, self._number + 1)
-        if not changes and not complete and not confirm:
+        subnets = self._session.assignments.changed_subnets()
+        if not changes and subnets is None and not complete and not confirm:
             return
         self._number += 1
         results_in = f"{self._session.session_id}-{self._number}"
         for part in in_messages(changes, complete=complete, applies_to=self._held, results_in=results_in):
             part.confirm = confirm and not part.more
+            if subnets is not None and not part.more:
+                part.cluster_subnets.CopyFrom(subnets)
             await self._write(ManagerMessage(assignments=part))
         self._held = results_in
 

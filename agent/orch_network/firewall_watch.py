@@ -1,0 +1,45 @@
+"""Notices changes to the node's nftables ruleset. A firewall reload often deletes orch's tables with all others."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Callable
+
+from orch_network import limits
+from orch_network.kernel.netlink import NETLINK_NETFILTER
+from orch_network.loop import Loop
+
+_NFNLGRP_NFTABLES = 7  # linux/netfilter/nfnetlink.h
+_MAX_READS = 1024
+
+
+class FirewallWatch:
+    """Calls ``check`` immediately after a change, and at a limited rate while changes continue."""
+
+    def __init__(self, loop: Loop, check: Callable[[], None]) -> None:
+        self._loop = loop
+        self._check = check
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER)
+        self._socket.bind((0, 1 << (_NFNLGRP_NFTABLES - 1)))
+        self._listen()
+
+    def _listen(self) -> None:
+        self._loop.watch(self._socket.fileno(), self._on_change)
+
+    def _on_change(self, _events: int) -> None:
+        self._loop.forget(self._socket.fileno())
+        self._loop.after(limits.FIREWALL_CHECK_INTERVAL_S, self._listen)
+        self._discard_events()
+        self._check()
+
+    def _discard_events(self) -> None:
+        """The check reads the ruleset itself, so neither the content of events nor their loss matters."""
+        for _ in range(_MAX_READS):
+            try:
+                self._socket.recv(1)
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
