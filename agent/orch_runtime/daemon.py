@@ -114,7 +114,7 @@ def ensure_keeper(
     wards: Mapping[str, Sequence[str]] | None = None,
     wards_on_demand: Mapping[str, Sequence[str]] | None = None,
     pool_size: int = DEFAULT_POOL_SIZE,
-    timeout_s: float = 10.0,
+    timeout_s: float = 60.0,
 ) -> None:
     """Start the keeper of `root` unless it runs, and return when its supervisor accepts connections.
 
