@@ -6,6 +6,7 @@ Nothing here decides anything; it makes the parts, joins them, and owns their ta
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,6 +35,7 @@ from orch_agent.managers import ManagerLine
 from orch_agent.metrics import NodeCollector, serve_metrics
 from orch_agent.mount_points import MountPoints
 from orch_agent.network_sync import NetworkSync
+from orch_agent.node_shutdown import NodeShutdown
 from orch_agent.node_state import Membership
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.peer_watch import PeerWatch
@@ -63,7 +65,6 @@ from orch_proto.version import VERSION
 from orch_rpc import logs
 
 log = logs.get("agent")
-LEAVE_WAIT_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,23 +298,10 @@ class Agent:
         """A manager has come up: the session need not wait for its next attempt."""
         self._session.try_now()
 
-    async def stop_all_tasks(self) -> list[str]:
-        """Ends every task of the node, for a node that leaves; returns notes on what did not end in time."""
-        controllers = list(self.worker.controllers.values())
-        for controller in controllers:
-            controller.give_up()
-        deadline = asyncio.get_running_loop().time() + LEAVE_WAIT_S
-        while any(not controller.is_put_away for controller in controllers):
-            if asyncio.get_running_loop().time() > deadline:
-                return [
-                    f"task {one.task.id} did not end in {LEAVE_WAIT_S:g} s" for one in controllers if not one.is_over
-                ]
-            await asyncio.sleep(0.02)
-        return []
-
-    async def say_farewell(self) -> None:
-        """See `Session.say_farewell`."""
-        await self._session.say_farewell()
+    async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
+        """Takes the node out of service; see `NodeShutdown.run`."""
+        await asyncio.sleep(0)  # `run` creates the worker, and may have been scheduled only just now
+        return await NodeShutdown(self.worker, self._session, self._reporter, self._network).run(reason, limit_s)
 
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
         """Ends the network process with all it made, then the supervisor and the keeper; returns notes on failures."""

@@ -7,6 +7,7 @@ the agent, and what it runs, goes on.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import subprocess
 import time
@@ -18,6 +19,7 @@ from orch_agent.certificates import CertificateKeeper
 from orch_agent.manager_child import Beginning, ManagerChild, ManagerSettings
 from orch_agent.node_state import Membership, NodeStateFile
 from orch_agent.processes import network_command, proxy_command
+from orch_agent.systemd_scope import ContainerScope
 from orch_network.limits import PROXY_WARD
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -31,6 +33,7 @@ from orch_runtime.errors import RuntimeFailure
 
 log = logs.get("member")
 KEEPER_CHECK_S = 1.0
+LEAVE_WAIT_S = 30.0
 READY_WAIT_S = 20.0
 READY_POLL_S = 0.01
 #: The new certificate of a manager that was demoted comes within this time, when the cluster is well.
@@ -50,6 +53,8 @@ class NodeOptions:
     metrics_address: str
     manager_metrics_address: str
     log_level: str
+    #: Where the keeper and the containers run under systemd.
+    scope: ContainerScope | None = None
 
 
 class Member:
@@ -195,10 +200,14 @@ class Member:
             self.manager = None
         await self._channels.close()
 
+    async def shut_down(self) -> None:
+        """Stops all tasks because the host shuts down, and then the manager, which hands over leadership."""
+        await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_SHUTDOWN)
+        await self.stop()
+
     async def take_down(self) -> list[str]:
         """Ends tasks, network, runtime and manager, and removes what they kept, but volumes and images."""
-        notes = await self.agent.stop_all_tasks()
-        await self.agent.say_farewell()
+        notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
         for folder in ("manager", "logs", "snapshots", "uploads", "completions"):
@@ -258,12 +267,14 @@ class Member:
         return next((address for address in self.membership.managers if address != own), "")
 
     def _ensure_keeper(self) -> None:
-        ensure_keeper(
-            root=str(self._places.runtime_root),
-            cgroup_parent=self._options.cgroup_parent,
-            wards={"network": network_command(root=self._places.network_root, node=self._options.hostname)},
-            wards_on_demand={PROXY_WARD: proxy_command(root=self._places.network_root)},
-        )
+        scope = self._options.scope
+        with scope.adopting_keeper() if scope else contextlib.nullcontext():
+            ensure_keeper(
+                root=str(self._places.runtime_root),
+                cgroup_parent=self._options.cgroup_parent,
+                wards={"network": network_command(root=self._places.network_root, node=self._options.hostname)},
+                wards_on_demand={PROXY_WARD: proxy_command(root=self._places.network_root)},
+            )
 
     async def _watch_keeper(self) -> None:
         """Starts the keeper again if it dies, which nothing but a defect or an operator can bring about."""

@@ -66,6 +66,7 @@ class NetworkSync:
         self._assigned = False
         #: False under a leader of an older version, which does not send the cluster's subnets.
         self._knows_subnets = False
+        self._ports_closed = False
         self._all_dirty = False
         self._dirty_services: set[str] = set()
         self._told_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
@@ -313,7 +314,7 @@ class NetworkSync:
     def _ports_of(self, service_id: str) -> dict[_PortKey, protocol.PublishedPort]:
         """Ports of a service by key; none while this node does not have the network that they lead through."""
         service = self._held.services.get(service_id)
-        if service is None or service.ingress_network_id not in self._held.networks:
+        if self._ports_closed or service is None or service.ingress_network_id not in self._held.networks:
             return {}
         ports = published_ports(service, self._here, self._spanning())
         at_addresses = (replace(port, host_ip=each) for port in ports for each in addresses_at(port.host_ip))
@@ -332,6 +333,12 @@ class NetworkSync:
 
     def _as_told(self, port: protocol.PublishedPort) -> protocol.PublishedPort:
         return replace(port, host_ip="") if self._forwarded else port
+
+    def close_ports(self) -> None:
+        """Refuses new connections at all published ports from now on. Established connections continue."""
+        self._ports_closed = True
+        self._dirty_services |= self._told_ports.keys()
+        self._wake.set()
 
     def published(self) -> list[protocol.PublishedPort]:
         """The ports that the network process was told to answer at, with the host's addresses that were asked for."""

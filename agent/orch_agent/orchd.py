@@ -1,7 +1,7 @@
 """``orchd``, the node daemon: identity, agent, manager process, and the API of the host's own command line.
 
 SIGTERM ends the daemon and the manager; containers, their keeper, the supervisor and the network process live on and
-are found again by the next daemon.
+are found again by the next daemon. If the host is shutting down, or on SIGPWR, the daemon first stops all tasks.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ from orch_agent.image_collection import WaterMarks
 from orch_agent.manager_child import Beginning
 from orch_agent.member import Member, NodeOptions
 from orch_agent.node_addresses import AddressRequest, NodeAddresses, node_addresses
+from orch_agent.node_shutdown import is_host_shutting_down
 from orch_agent.node_state import Membership, NodeStateFile, new_id
 from orch_agent.restoring import restore_state
 from orch_agent.rootless import outside, places
 from orch_agent.rootless.errors import RootlessError
 from orch_agent.stepping_down import step_down
+from orch_agent.systemd_scope import SCOPE_VARIABLE, ContainerScope
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults, privileges
 from orch_proto import specs_pb2 as specs
@@ -75,6 +77,7 @@ class Options:
     allow: tuple[str, ...] = ()
     generic_resources: tuple[GenericResource, ...] = ()
     image_gc: WaterMarks | None = None
+    scope: ContainerScope | None = None
 
 
 class Orchd:
@@ -101,6 +104,7 @@ class Orchd:
         self._group: asyncio.TaskGroup
         self._stopping = asyncio.Event()
         self.remove_everything = False
+        self._is_powering_down = False
         self._membership_change = asyncio.Lock()
 
     @property
@@ -118,6 +122,7 @@ class Orchd:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
+        loop.add_signal_handler(signal.SIGPWR, self._power_down)
         server = servers.new_server(interceptors=[Authorization()])
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=SOCKET_GROUP)
@@ -132,7 +137,7 @@ class Orchd:
                     )
                 await self._stopping.wait()
                 if self._member is not None:
-                    await (self._member.take_down() if self.remove_everything else self._member.stop())
+                    await self._stop(self._member)
         finally:
             await servers.stop(server, grace_s=1.0)
             log.info("orchd.stopped")
@@ -302,6 +307,18 @@ class Orchd:
 
     # ---- inside ------------------------------------------------------------------------------------
 
+    def _power_down(self) -> None:
+        self._is_powering_down = True
+        self._stopping.set()
+
+    async def _stop(self, member: Member) -> None:
+        if self.remove_everything:
+            await member.take_down()
+        elif self._is_powering_down or await asyncio.to_thread(is_host_shutting_down):
+            await member.shut_down()
+        else:
+            await member.stop()
+
     def _join_command(self, token: str, membership: Membership) -> str:
         """What brings another node into the cluster; empty where nothing can."""
         if self._options.slirp_socket is not None:
@@ -320,6 +337,7 @@ class Orchd:
                 metrics_address=options.metrics_address,
                 manager_metrics_address=options.manager_metrics_address,
                 log_level=options.log_level,
+                scope=options.scope,
             ),
             state=self._state,
             group=self._group,
@@ -402,7 +420,9 @@ def read_options(arguments: list[str]) -> Options:
     parser.add_argument(
         "--run-dir", type=Path, default=None, help="sockets and records; a tmpfs (/run/orch; $XDG_RUNTIME_DIR/orch)"
     )
-    parser.add_argument("--cgroup-parent", default="/orch", help="cgroup below which containers are put")
+    scope = ContainerScope(unit) if (unit := os.environ.get(SCOPE_VARIABLE)) else None
+    parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
+    parser.add_argument("--cgroup-parent", help="cgroup below which containers are put")
     parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
     parser.add_argument("--metrics-address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
     parser.add_argument("--manager-metrics-address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}")

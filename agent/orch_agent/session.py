@@ -117,6 +117,8 @@ class Session:
         self._period_ms = defaults.HEARTBEAT_PERIOD_MS
         self._heard_at_s = 0.0
         self._try_now = asyncio.Event()
+        self._stop_reason = objects.NODE_STOP_REASON_NONE
+        self._described = objects.NodeDescription()
         self._leaves = asyncio.Event()
         self._over = asyncio.Event()
         self.facts = SessionFacts()
@@ -128,6 +130,17 @@ class Session:
     def try_now(self) -> None:
         """Something changed that makes an attempt worth while: the pause under way ends."""
         self._try_now.set()
+
+    def announce_stop(self, reason: objects.NodeStopReason.ValueType) -> None:
+        """Tells this leader, and every later one, that the node is about to stop all its tasks."""
+        self._stop_reason = reason
+        self.describe_again()
+        self.try_now()
+
+    def _description(self) -> objects.NodeDescription:
+        description = objects.NodeDescription(stop_reason=self._stop_reason)
+        description.MergeFrom(self._describe())
+        return description
 
     async def say_farewell(self) -> None:
         """Tells the manager that this node leaves, and waits a moment until it knows; then there are no more sessions.
@@ -163,6 +176,8 @@ class Session:
                     self._reporter.session_ended()
                     self._handler.session_lost()
             log.info("session.ended", manager=address, why=self.facts.last_error, leader=leader or "not told")
+            if self._leaves.is_set():
+                return
             if leader and leader != address and redirected < MOST_REDIRECTS:
                 redirected += 1
                 self._managers.leads(leader)
@@ -212,9 +227,10 @@ class Session:
             raise broken
 
     async def _attach(self, stream: _Stream) -> None:
+        self._described = self._description()
         opening = dispatcher.SessionOpen(
             node_id=self._node_id,
-            description=self._describe(),
+            description=self._described,
             highest_term=self.facts.highest_term,
             version=self._version,
         )
@@ -305,7 +321,7 @@ class Session:
             await outgoing.put(dispatcher.AgentMessage(statuses=await self._reporter.next_batch()))
 
     async def _send_descriptions(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        last = self._describe()
+        last = self._described
         while True:
             try:
                 async with asyncio.timeout(defaults.DESCRIPTION_REFRESH_MS / 1000):
@@ -313,7 +329,7 @@ class Session:
             except TimeoutError:
                 pass
             self._description_changed.clear()
-            now = self._describe()
+            now = self._description()
             if now != last:
                 await outgoing.put(dispatcher.AgentMessage(description=now))
                 last = now
@@ -325,7 +341,7 @@ class Session:
 
     async def _send_farewell(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         await self._leaves.wait()
-        await outgoing.put(dispatcher.AgentMessage(leaving=dispatcher.Leaving()))
+        await outgoing.put(dispatcher.AgentMessage(leaving=dispatcher.Leaving(reason=self._stop_reason)))
 
     async def _answer(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         await outgoing.put(dispatcher.AgentMessage(call_result=await self._handler.call(call)))

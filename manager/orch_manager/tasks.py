@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_proto.modes import Slot, is_job
-from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Task
+from orch_proto.objects_pb2 import Cluster, Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import TaskState
 
@@ -84,6 +84,13 @@ def node_is_up(node: Node | None) -> bool:
     return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
 
 
+def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
+    """Returns why a node stops all its tasks, as the rest of a sentence that starts with its name."""
+    if reason == NodeStopReason.NODE_STOP_REASON_LEAVE:
+        return "left the cluster" if is_down else "is leaving the cluster"
+    return "was shut down" if is_down else "is shutting down"
+
+
 def node_takes_tasks(node: Node) -> str:
     """Why the node takes no new tasks; empty when it does."""
     if node.status.state != NodeState.NODE_STATE_READY:
@@ -92,6 +99,8 @@ def node_takes_tasks(node: Node) -> str:
         return "paused"
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return "drained"
+    if node.description.stop_reason:
+        return "shutting down"
     return ""
 
 

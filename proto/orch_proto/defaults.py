@@ -276,6 +276,10 @@ ORPHANED_AFTER_MS: Final = _integer(
 )
 AGENT_BACKOFF_FIRST_MS: Final = _integer(_G, "agent's first back-off", 100, "ms", "default", "Swarm's")
 AGENT_BACKOFF_LAST_MS: Final = _integer(_G, "agent's longest back-off", 8_000, "ms", "default", "Swarm's")
+SHUTDOWN_LEADER_WAIT_MS: Final = _integer(
+    _G, "a stopping node's wait for the leader", 3_000, "ms", "limit", "covers an election; then it proceeds alone"
+)
+SYSTEMD_CALL_MS: Final = _integer(_G, "wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
 ALONE_AFTER_MS: Final = _integer(
     _G,
     "session lost until an agent restarts tasks itself",

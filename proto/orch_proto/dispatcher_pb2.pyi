@@ -317,16 +317,21 @@ Global___Applied: _TypeAlias = Applied  # noqa: Y015
 
 @_typing.final
 class Leaving(_message.Message):
-    """The node leaves the cluster, and has ended its tasks: it is DOWN at once, and the manager ends the session."""
+    """The node leaves the cluster or shuts down, and has ended its tasks: it is DOWN at once, and the manager ends the session."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _objects_pb2.NodeStopReason.ValueType
+    """NONE, from an older agent, means LEAVE."""
     def __init__(
         self,
+        *,
+        reason: _objects_pb2.NodeStopReason.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

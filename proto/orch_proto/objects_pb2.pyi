@@ -21,6 +21,27 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _NodeStopReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _NodeStopReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeStopReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    NODE_STOP_REASON_NONE: _NodeStopReason.ValueType  # 0
+    NODE_STOP_REASON_SHUTDOWN: _NodeStopReason.ValueType  # 1
+    """its host shuts down or reboots"""
+    NODE_STOP_REASON_LEAVE: _NodeStopReason.ValueType  # 2
+    """orch cluster leave"""
+
+class NodeStopReason(_NodeStopReason, metaclass=_NodeStopReasonEnumTypeWrapper): ...
+
+NODE_STOP_REASON_NONE: NodeStopReason.ValueType  # 0
+NODE_STOP_REASON_SHUTDOWN: NodeStopReason.ValueType  # 1
+"""its host shuts down or reboots"""
+NODE_STOP_REASON_LEAVE: NodeStopReason.ValueType  # 2
+"""orch cluster leave"""
+Global___NodeStopReason: _TypeAlias = NodeStopReason  # noqa: Y015
+
 class _NodeState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -405,11 +426,14 @@ class NodeDescription(_message.Message):
     FEATURES_FIELD_NUMBER: _builtins.int
     POLICIES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
+    STOP_REASON_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
     data_path_key: _builtins.bytes
     """WireGuard public key that encrypted traffic between tasks is received with; empty where the kernel has none."""
+    stop_reason: Global___NodeStopReason.ValueType
+    """Set from the moment the node starts to stop all its tasks until it attaches again after a restart."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -435,10 +459,11 @@ class NodeDescription(_message.Message):
         features: _abc.Iterable[_builtins.str] | None = ...,
         policies: _abc.Iterable[_builtins.str] | None = ...,
         data_path_key: _builtins.bytes = ...,
+        stop_reason: Global___NodeStopReason.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "resources", b"resources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "resources", b"resources", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

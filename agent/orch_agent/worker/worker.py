@@ -77,6 +77,11 @@ class Worker:
         """What is assigned now."""
         return self._assignments.held
 
+    @property
+    def has_adopted_tasks(self) -> bool:
+        """Whether the containers that ran before this agent started have their controllers."""
+        return self._found_again.is_set()
+
     # ---- from the leader ---------------------------------------------------------------------------
 
     def assignments(self, received: dispatcher.AssignmentSet) -> None:

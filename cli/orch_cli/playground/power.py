@@ -22,6 +22,8 @@ from orch_rpc.errors import FailedPrecondition, Internal, InvalidArgument
 
 #: Seconds from SIGTERM to SIGKILL, as when a host shuts down.
 SHUTDOWN_GRACE_S: Final = 10.0
+#: orchd limits its own shutdown. This is systemd's limit for a whole reboot.
+_SHUTDOWN_LIMIT_S: Final = 1800.0
 _KILL_LIMIT_S: Final = 20.0
 _SETTLE_LIMIT_S: Final = 5.0
 
@@ -89,7 +91,7 @@ def send(found: Record, node: NodePlace, part: str, number: signal.Signals) -> i
     """Sends a signal to a part of a node; returns to how many processes.
 
     SIGKILL to the whole node is a loss of power: what a reboot clears, is cleared. SIGTERM to the whole node is an
-    orderly end: after a grace of 10 s the power goes off. SIGSTOP and SIGCONT take effect before this returns.
+    orderly shutdown, after which the power goes off. SIGSTOP and SIGCONT take effect before this returns.
 
     Raises:
         FailedPrecondition: no such process runs.
@@ -109,15 +111,24 @@ def send(found: Record, node: NodePlace, part: str, number: signal.Signals) -> i
         return _repeat(node, part, number, ProcessId.is_stopped)
     if part == WHOLE_NODE and number in {signal.SIGKILL, signal.SIGTERM}:
         if number == signal.SIGTERM:
-            for identity in victims:
-                identity.send(number)
-            wait_until(lambda: not processes_of([node]), SHUTDOWN_GRACE_S)
+            _shut_down(node)
         power_off(node)
         return len(victims)
     sent = sum(identity.send(number) for identity in victims)
     if number == signal.SIGKILL:
         wait_until(lambda: not any(identity.is_alive() for identity in victims), _SETTLE_LIMIT_S)
     return sent
+
+
+def _shut_down(node: NodePlace) -> None:
+    """Does what systemd does: lets orchd stop the tasks, then sends SIGTERM to the remaining processes."""
+    _repeat(node, WHOLE_NODE, signal.SIGCONT, ProcessId.is_stopped)
+    for identity in processes_of_part(node, DAEMON):
+        identity.send(signal.SIGPWR)
+    wait_until(lambda: not processes_of_part(node, DAEMON), _SHUTDOWN_LIMIT_S)
+    for identity in processes_of([node]):
+        identity.send(signal.SIGTERM)
+    wait_until(lambda: not processes_of([node]), SHUTDOWN_GRACE_S)
 
 
 def _repeat(node: NodePlace, part: str, number: signal.Signals, wants: Callable[[ProcessId], bool]) -> int:

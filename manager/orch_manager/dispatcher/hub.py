@@ -22,7 +22,20 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import LetGo, ManagerMessage
-from orch_proto.objects_pb2 import Cluster, Config, Network, Node, NodeDescription, NodeState, Secret, Service, Task
+from orch_proto.objects_pb2 import (
+    NODE_STOP_REASON_LEAVE,
+    NODE_STOP_REASON_NONE,
+    Cluster,
+    Config,
+    Network,
+    Node,
+    NodeDescription,
+    NodeState,
+    NodeStopReason,
+    Secret,
+    Service,
+    Task,
+)
 from orch_proto.types_pb2 import EndpointMode
 from orch_raft.errors import OutcomeUnknown, ProposalQueueFull
 from orch_rpc import logs
@@ -268,10 +281,12 @@ class Hub:
             self.partings.lost(session.node_id)
             _log.info("node detached", node=session.node_id, session=session.session_id)
 
-    async def left(self, session: Session) -> None:
-        """An agent said that its node leaves the cluster: nobody has to wait for heartbeats to know that it is gone."""
+    async def left(self, session: Session, reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE) -> None:
+        """Marks a node down at once, because its agent has stopped all tasks and is about to exit."""
+        reason = reason or NODE_STOP_REASON_LEAVE
         self.liveness.forget(session.node_id)
-        await self._mark_down([session.node_id], why="it left the cluster", reconnect=False)
+        why = f"it {states.stop_phrase(reason, is_down=True)}"
+        await self._mark_down([session.node_id], why=why, reconnect=False, stop_reason=reason)
 
     # ---- liveness ------------------------------------------------------------------------------------
 
@@ -293,13 +308,21 @@ class Hub:
                 async with asyncio.timeout(wait_s):
                     await self._liveness_changed.wait()
 
-    async def _mark_down(self, node_ids: Sequence[str], *, why: str, reconnect: bool) -> None:
+    async def _mark_down(
+        self,
+        node_ids: Sequence[str],
+        *,
+        why: str,
+        reconnect: bool,
+        stop_reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE,
+    ) -> None:
         def write(transaction: Transaction) -> None:
             for node_id in node_ids:
                 if transaction.get(Node, node_id) is None or self.liveness.expects(node_id):
                     continue  # removed, or heard of after all
                 node = transaction.edit(Node, node_id)
                 node.status.state = NodeState.NODE_STATE_DOWN
+                node.description.stop_reason = stop_reason or node.description.stop_reason
                 node.status.message = why
                 node.status.since_unix_ms = self.clock.unix_ms()
                 transaction.update(node)

@@ -117,7 +117,7 @@ class _Stream:
             elif kind == "applied":
                 self._hub.confirmed(node_id, self._number_of(message.applied.assignments))
             elif kind == "leaving":
-                await self._hub.left(self._session)
+                await self._hub.left(self._session, message.leaving.reason)
                 return
             elif kind == "open":
                 raise InvalidArgument(f"cannot serve node {node_id}", "the session is open already")

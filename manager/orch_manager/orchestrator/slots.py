@@ -204,14 +204,15 @@ def _unsuitable(task: Task, situation: Situation) -> str:
 
 def node_trouble(task: Task, situation: Situation) -> tuple[str, int]:
     """Why a task must leave its node (empty: it may stay), and when to ask again while a grace runs (0: no need)."""
-    if not task.node_id:
-        return "", 0
     node = situation.nodes.get(task.node_id)
     if node is None:
-        return "its node was removed", 0
+        return "its node was removed" if task.node_id else "", 0
     name = node.description.hostname or node.id
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return f"node {name} is drained", 0
+    if reason := node.description.stop_reason:
+        # The disconnect grace is for tasks that may still be running. These are known to stop.
+        return f"node {name} {states.stop_phrase(reason, is_down=not states.node_is_up(node))}", 0
     broken = first_broken(tuple(task.spec.placement.constraints), node)
     if broken:
         return f"node {name} no longer meets {broken}", 0
@@ -250,7 +251,9 @@ def _replace_ended(slots: Slots, decisions: Decisions) -> set[str]:
                     # Rejected while it was prepared in advance: the delay is to be waited out all the same.
                     decisions.wake_at(task.not_before_unix_ms)
                 else:
-                    leaving.append((task, ""))
+                    # A task that its node stopped has not failed.
+                    was_stopped = task.status.state == states.SHUTDOWN
+                    leaving.append((task, node_trouble(task, situation)[0] if was_stopped else ""))
                 continue
             why, ask_again_ms = node_trouble(task, situation)
             if why:

@@ -69,7 +69,7 @@ def test_the_dashboard_is_one() -> None:
 def test_stopping_the_daemon_leaves_containers_alone() -> None:
     """The systemd unit ends the daemon's own process only, and keeps the folder of running containers."""
     unit = (DEPLOY / "orchd.service").read_text()
-    for line in ("KillMode=process", "Delegate=yes", "RuntimeDirectoryPreserve=yes", "Restart=always"):
+    for line in ("KillMode=process", "Environment=ORCHD_SCOPE=.*", "RuntimeDirectoryPreserve=yes", "Restart=always"):
         assert re.search(rf"^{line}$", unit, re.MULTILINE), line
 
 

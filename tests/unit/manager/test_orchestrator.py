@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -11,7 +12,7 @@ from orch_manager import tasks as states
 from orch_manager.orchestrator import slots
 from orch_manager.orchestrator.slots import Create, SetDesired, Situation
 from orch_proto import defaults, restart
-from orch_proto.objects_pb2 import Node, NodeState, Service, Task
+from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
 from orch_proto.types_pb2 import RestartCondition, RestartPolicy
 
@@ -152,6 +153,30 @@ def test_a_disconnect_grace_holds_tasks_on_a_node_that_is_down() -> None:
     assert len(slots.decide(Situation(wanted, [held], where, NOW_MS + 30_000)).actions) == 2
     where["down"].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
     assert len(slots.decide(Situation(wanted, [held], where, NOW_MS + 1)).actions) == 2, "drained: nobody waits"
+
+
+@pytest.mark.parametrize("reason", [NodeStopReason.NODE_STOP_REASON_SHUTDOWN, NodeStopReason.NODE_STOP_REASON_LEAVE])
+@pytest.mark.parametrize(
+    ("node_state", "task_state", "desired"),
+    [
+        (NodeState.NODE_STATE_READY, states.RUNNING, states.READY),
+        (NodeState.NODE_STATE_READY, states.SHUTDOWN, states.RUNNING),
+        (NodeState.NODE_STATE_DOWN, states.RUNNING, states.RUNNING),
+    ],
+)
+def test_tasks_of_a_stopping_node_are_replaced_without_grace_or_delay(
+    reason: NodeStopReason.ValueType, node_state: NodeState.ValueType, task_state: int, desired: int
+) -> None:
+    """The replacement waits only for the old task to stop, and the stop does not count as a failure."""
+    where = nodes()
+    node = where["down"]
+    node.status.state, node.status.since_unix_ms, node.description.stop_reason = node_state, NOW_MS, reason
+    wanted = service(1)
+    wanted.spec.task.disconnect_grace_ms = 600_000
+    _, create = slots.decide(Situation(wanted, [task("a", 1, node_id="down", state=task_state)], where, NOW_MS)).actions
+    assert isinstance(create, slots.Create)
+    assert (create.desired_state, create.not_before_ms, create.restart_count) == (desired, 0, 0)
+    assert states.node_takes_tasks(node)
 
 
 @given(st.integers(0, 100_000), st.integers(1, 60), st.one_of(st.none(), st.integers(0, 500_000)))

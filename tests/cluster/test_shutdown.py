@@ -1,0 +1,163 @@
+"""Nodes that shut down in order, or leave the cluster."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from cluster.conftest import build_test_image, standing
+from cluster.load import Load
+from cluster.playground_driver import Playground, own_subnet, wait_for
+from orch_proto import objects_pb2, types_pb2
+
+PORT = 8094
+FORWARDED_PORT = 8095
+WEB = f"""
+services:
+  web:
+    image: talker:1
+    ports: ["{PORT}:7"]
+    stop_signal: KILL
+    healthcheck: {{test: [CMD-SHELL, "echo | nc 127.0.0.1 7 | grep 127.0.0.1"], interval: 500ms, timeout: 20s}}
+    x-orch: {{disconnect_grace: 10m, stop_delay: 20s}}
+    deploy: {{replicas: 3, restart_policy: {{delay: 10m}}}}
+  remote:
+    image: talker:1
+    ports: ["{FORWARDED_PORT}:7"]
+    stop_signal: KILL
+    deploy: {{placement: {{constraints: [node.hostname == node-1]}}}}
+  slow:
+    image: test:1
+    command: [sh, -c, "trap 'until [ -e /shared/go ]; do sleep 0.1; done; exit 42' USR1; sleep infinity & wait"]
+    stop_signal: USR1
+    stop_grace_period: 40s
+    volumes: ["%s:/shared"]
+    deploy: {{placement: {{constraints: [node.hostname == node-3]}}}}
+"""
+SLEEPERS = """
+services:
+  deaf:
+    image: test:1
+    stop_grace_period: 1s
+    x-orch: {disconnect_grace: 10m}
+    deploy: {replicas: 5, restart_policy: {delay: 10m}}
+  polite:
+    image: test:1
+    command: [sh, -c, "trap 'touch /shared/$$NODE; exit' USR1; sleep infinity & wait"]
+    environment: {NODE: "{{.Node.Hostname}}"}
+    stop_signal: USR1
+    volumes: ["%s:/shared"]
+    deploy: {mode: global}
+"""
+
+
+def shut_down(playground: Playground, number: int) -> None:
+    playground.playground("kill", playground.place(number).hostname, "--signal", "TERM")
+
+
+def node_object(playground: Playground, number: int) -> objects_pb2.Node:
+    nodes = (each.node for each in playground.objects(types_pb2.OBJECT_KIND_NODE))
+    return next(node for node in nodes if node.description.hostname == playground.place(number).hostname)
+
+
+def ask(connection: socket.socket) -> str:
+    """Returns the host name of the talker that answers."""
+    connection.sendall(b"?\n")
+    return connection.recv(1000).decode().split()[0]
+
+
+def refuses(address: tuple[str, int]) -> bool:
+    try:
+        socket.create_connection(address, timeout=10).close()
+    except ConnectionRefusedError:
+        return True
+    return False
+
+
+@pytest.fixture
+def web(trio: Playground, talker: str, tmp_path: Path) -> Iterator[Playground]:
+    """A published service on all nodes, and a task on node 3 that stops only once the file ``go`` exists."""
+    assert talker in WEB
+    trio.deploy("halt", WEB % tmp_path)
+    yield trio
+    (tmp_path / "go").touch()
+    trio.calm()
+    trio.orch("stack", "rm", "halt")
+
+
+@pytest.mark.timeout(180)
+def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> None:
+    """No request is lost, tasks get their stop signal and grace period, and replacements start without any delay.
+
+    The node's own published port refuses new connections, and still forwards the established ones.
+    """
+    node_id, address = node_object(web, 3).id, (str(web.place(3).address), FORWARDED_PORT)
+    (slow,) = web.wait_running("halt_slow", 1)
+    with socket.create_connection(address, timeout=10) as forwarded, ThreadPoolExecutor() as pool:
+        load = Load(100, [f"new:{web.place(number).address}:{PORT}" for number in (1, 2)])
+        try:
+            shutdown = pool.submit(shut_down, web, 3)
+            wait_for(lambda: refuses(address), "the closed port")
+            wait_for(lambda: sum(task.node_id != node_id for task in web.running("halt_web")) == 3, "the replacement")
+            assert ask(forwarded)
+            (tmp_path / "go").touch()
+            shutdown.result()
+        finally:
+            load.end()
+    tally = load.tally()
+    assert tally.answered
+    assert not tally.failures, tally
+    status = node_object(web, 3).status
+    assert (status.state, status.message) == (objects_pb2.NODE_STATE_DOWN, "it was shut down")
+    ended = next(task.status for task in web.tasks("halt_slow") if task.id == slow.id)
+    assert (ended.state, ended.container.exit_code) == (types_pb2.TASK_STATE_SHUTDOWN, 42)
+    web.start(3)
+    web.wait_running("halt_slow", 1)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_leader_hands_over_when_it_shuts_down(calm: Playground, tmp_path: Path) -> None:
+    """The next leader knows at once that the node is down. A program that ignores its stop signal is killed."""
+    calm.deploy("halt", SLEEPERS % tmp_path)
+    leader = calm.leader()
+    log = calm.place(leader).log_file
+    before = log.stat().st_size
+    shut_down(calm, leader)
+    assert b"leadership handed over" in log.read_bytes()[before:]
+    node = node_object(calm, leader)
+    assert node.status.state == objects_pb2.NODE_STATE_DOWN
+    assert [task.status.container.exit_code for task in calm.tasks("halt_deaf") if task.node_id == node.id] == [137]
+    calm.wait_running("halt_deaf", 5)
+    calm.start(leader)
+    calm.wait_running("halt_polite", 5)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_node_without_managers_stops_its_tasks_by_itself(calm: Playground, tmp_path: Path) -> None:
+    """Tasks get their stop signal although no leader can be told."""
+    calm.deploy("halt", SLEEPERS % tmp_path)
+    calm.partition("node-5")
+    shut_down(calm, 5)
+    assert [path.name for path in tmp_path.iterdir()] == ["node-5"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_tasks_of_a_node_that_leaves_are_replaced_at_once(tmp_path: Path, busybox: str) -> None:
+    """Neither the disconnect grace nor the restart delay applies, for a worker and for the leader."""
+    cluster = Playground(f"leave-{os.getpid()}", own_subnet(7), tmp_path, managers=2, workers=1)
+    with standing(cluster):
+        build_test_image(cluster, Path(busybox))
+        cluster.deploy("halt", SLEEPERS % tmp_path)
+        for number in (3, cluster.leader()):
+            cluster.orch("cluster", "leave", node=number)
+            node = node_object(cluster, number)
+            assert node.status.message == "it left the cluster"
+            assert node.id not in {task.node_id for task in cluster.wait_running("halt_deaf", 5)}
