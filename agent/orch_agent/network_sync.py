@@ -3,7 +3,7 @@
 Requests on a link are carried out in the order in which they are sent, so a network that is set before a task is
 attached exists by then. What changes often (a service's endpoints) is coalesced: while one patch of a service is on
 its way, only the newest state of it waits. After the link was lost, and with each COMPLETE assignment set, everything
-is told anew.
+is told anew. The same happens periodically, and whenever requests may have been sent out of order.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host_ports import addresses_at
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.worker.assignments import Delta, Holdings
-from orch_network import protocol
+from orch_network import limits, protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -68,6 +68,8 @@ class NetworkSync:
         self._knows_subnets = False
         self._ports_closed = False
         self._all_dirty = False
+        #: Whether a request was refused since the complete state was last sent.
+        self._was_refused = False
         self._dirty_services: set[str] = set()
         self._told_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
         self._told_keys: dict[str, bytes] | None = None
@@ -92,10 +94,13 @@ class NetworkSync:
         """
         if self._assigned:
             async with self._telling:
-                await self._tell_everything()
+                self._all_dirty = True
+                # Tasks attach as soon as this returns, so networks that were assigned meanwhile must exist too.
+                while self._all_dirty:
+                    await self._tell_everything()
 
     async def _tell_everything(self) -> None:
-        self._all_dirty = False
+        self._all_dirty = self._was_refused = False
         self._dirty_services.clear()
         held = self._held
         self._told_keys = None
@@ -124,7 +129,8 @@ class NetworkSync:
         not_ended = {task_id for task_id, task in held.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE}
         for task_id in set(present.get("tasks", ())) - set(self._alive()) - not_ended:
             await self._tell(protocol.OP_DETACH, task_id=task_id)
-        for network_id in set(present.get("networks", ())) - self._held.networks.keys():
+        # The doctor's temporary network has the id of its task.
+        for network_id in set(present.get("networks", ())) - self._held.networks.keys() - set(self._alive()):
             await self._tell(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     async def _tell_keys(self) -> None:
@@ -169,8 +175,7 @@ class NetworkSync:
     def move(self, here: Here) -> None:
         """The node's way to others has changed: networks are told anew, and running tasks follow."""
         self._here = replace(here, silent=self._here.silent)
-        self._all_dirty = self._assigned
-        self._wake.set()
+        self._resend_everything()
 
     def avoid(self, silent: frozenset[str]) -> None:
         """Some nodes do not answer, or do again: services with tasks there are balanced anew."""
@@ -202,6 +207,12 @@ class NetworkSync:
         self._assigned = True
         self._to_confirm = confirm or self._to_confirm
         self._all_dirty |= delta.complete or (self._telling.locked() and bool(delta.services_removed))
+        # A service may arrive before its network, or before the subnet that was added for its tasks.
+        self._all_dirty |= self._was_refused and bool(delta.networks)
+        if delta.networks:
+            self._dirty_services.update(
+                key for key, each in held.services.items() if _networks_of(each) & delta.networks
+            )
         requests = []
         if delta.subnets_changed:
             self._knows_subnets = True
@@ -249,6 +260,20 @@ class NetworkSync:
                 self._confirmed = confirm
                 self._has_confirmed.set()
             await asyncio.sleep(TELL_INTERVAL_S)
+
+    async def reconcile(self) -> None:
+        """Sends the complete state periodically, until cancelled.
+
+        The network process only compares the kernel with its own copy of the desired state. This repairs that copy,
+        and retries requests that were refused.
+        """
+        while True:
+            await asyncio.sleep(limits.RECONCILE_EVERY_S)
+            self._resend_everything()
+
+    def _resend_everything(self) -> None:
+        self._all_dirty = self._assigned
+        self._wake.set()
 
     async def _settle_flows(self) -> None:
         """Returns when nothing is sent to removed backends: the network process waits for their last answers."""
@@ -345,13 +370,23 @@ class NetworkSync:
         return [port for ports in self._told_ports.values() for port in ports.values()]
 
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
-        return asyncio.get_running_loop().create_task(self._link.call(operation, fields))
+        return asyncio.get_running_loop().create_task(self._send_at_once(operation, fields))
+
+    async def _send_at_once(self, operation: str, fields: JsonObject) -> JsonObject:
+        """Sends a request now or never. One that waited for the link would undo the newer state sent on connecting."""
+        if not self._link.connected:
+            self._resend_everything()
+            return {}
+        if self._telling.locked():
+            self._resend_everything()  # Newer state may have overtaken this request.
+        return await self._link.call(operation, fields)
 
     async def _tell(self, operation: str, **fields: object) -> JsonObject:
         """Says one thing; what is refused is logged and does not keep the rest from being said."""
         try:
             return await self._link.call_now(operation, fields)
         except LinkRefused as error:
+            self._was_refused = True
             log.warning("network.refused", operation=operation, why=str(error))
             return {}
 

@@ -79,6 +79,8 @@ class Publishing:
 
     def set_all(self, ports: tuple[PublishedPort, ...]) -> None:
         """Replace all published ports of the node."""
+        if ports and len(ports) == len(self.ports) and {port.key: port for port in ports} == self.ports:
+            return  # The agent repeats the complete state periodically.
         wanted: dict[tuple[str, str, int], PublishedPort] = {}
         for port in ports:
             check_port(port, wanted.values(), self._router(port.network_id))

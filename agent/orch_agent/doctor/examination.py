@@ -81,7 +81,7 @@ class NetworkDoctor:
     @property
     def task_ids(self) -> list[str]:
         """The task that stands for this node in an examination, while there is one."""
-        return [plan.NAME] if self._open is not None else []
+        return [plan.NAME] if self._open is not None or self._turn.locked() else []
 
     async def examine(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
         """Does one step.

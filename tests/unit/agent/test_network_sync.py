@@ -201,6 +201,8 @@ class NotedLink:
         on_call: told of each operation before it is noted.
     """
 
+    connected = True
+
     def __init__(self, status: dict[str, Any] | None = None) -> None:
         self.told: list[tuple[str, dict[str, Any]]] = []
         self.status = status or {}
