@@ -24,6 +24,7 @@ from orch_agent.data_path import DataPath
 from orch_agent.description import describe_node
 from orch_agent.doctor.examination import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.host_routes import watch_routes
 from orch_agent.image_collection import ImageCollection, WaterMarks
 from orch_agent.image_peers import ImagePeers
 from orch_agent.image_pulls import ImagePulls
@@ -277,6 +278,8 @@ class Agent:
                 group.create_task(self._network_link.run())
                 group.create_task(self._network.run())
                 group.create_task(self._network.follow_interfaces())
+                group.create_task(self._network.reconcile())
+                group.create_task(watch_routes(self._session.describe_again))
                 group.create_task(self._data_path.watch())
                 group.create_task(PeerWatch(self._network.peers, self._network.avoid).watch())
                 if self._places.slirp_socket is not None:

@@ -85,6 +85,7 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
         vxlan_port=network.data_path_port or defaults.DATA_PATH_PORT,
         wire=wire,
         encrypted=network.spec.encrypted,
+        extra_subnets=tuple(pool.subnet for pool in network.ipam.pools if not pool.gateway),
     )
 
 
@@ -138,6 +139,7 @@ def services_on_networks(
         on.network_id: protocol.Service(
             id=service.service_id,
             name=service.name,
+            stack_id=service.stack_id,
             aliases=tuple(dict.fromkeys(on.aliases)),
             vip=on.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
             vip6=on.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",

@@ -7,6 +7,7 @@ import platform
 from collections.abc import Iterable
 from pathlib import Path
 
+from orch_agent.host_routes import host_routes
 from orch_network.errors import KernelError
 from orch_network.features import node_features
 from orch_proto import objects_pb2 as objects
@@ -80,4 +81,5 @@ def describe_node(
         policies=sorted(policies),
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,
+        routes=host_routes(),
     )

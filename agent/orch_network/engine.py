@@ -50,6 +50,7 @@ from orch_network.tasknet import (
     enable_ipv6,
     families,
     make_namespace,
+    update_routes,
 )
 
 _REFILL_AFTER_S = 0.05
@@ -138,7 +139,7 @@ class Engine:
         """Want a network. Its subnet, gateway, name and isolation cannot change while it exists."""
         present = self.routers.get(network.id)
         if present is not None:
-            if present.network != network and not self._move_overlay(present, network):
+            if present.network != network and not self._update_network(present, network):
                 subnets = [text for text in (present.network.subnet, present.network.subnet6) if text]
                 raise Conflict(
                     f"network {network.id} exists with other settings ({', '.join(subnets)}): remove it before you set "
@@ -167,15 +168,19 @@ class Engine:
             self._forget_network(router)
             raise
 
-    def _move_overlay(self, router: Router, network: Network) -> bool:
-        """Take over what may change: how the network is carried between nodes. False if anything else differs."""
+    def _update_network(self, router: Router, network: Network) -> bool:
+        """Take over what may change: overlay settings and added subnets. False if anything else differs."""
         present = router.network
-        carried = {name: getattr(present, name) for name in ("vni", "underlay", "vxlan_port", "mtu")}
+        carried = {name: getattr(present, name) for name in ("vni", "underlay", "vxlan_port", "mtu", "extra_subnets")}
         if replace(network, **carried) != present:
             return False
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": router.uplink.index})
-        router.move_overlay(network)
+        router.update(network)
         self.complete_router(router)
+        if network.extra_subnets != present.extra_subnets:
+            for task_id in router.tasks:
+                if len(self.tasks[task_id].networks) > 1:
+                    update_routes(self.namespaces, self.places.task(task_id), self.plan(self.tasks[task_id]))
         if network.mtu != present.mtu:
             self.node.repair_uplinks(self.routers.values())
             for task_id in router.tasks:
@@ -260,7 +265,8 @@ class Engine:
         began = time.monotonic()
         present = self.tasks.get(task.task_id)
         if present is not None:
-            if present != task:
+            # Earlier versions did not record the stack.
+            if replace(present, stack_id=task.stack_id) != task:
                 raise Conflict(f"task {task.task_id} is attached with other addresses: detach it first")
             return self.places.task(task.task_id)
         self._check_task(task)
@@ -360,6 +366,7 @@ class Engine:
                         side.subnet,
                         is_default=defaults[side.family] is router,
                         wire_gateway=router.wire_gateway(side),
+                        extra_subnets=side.extra_subnets,
                     )
                     for side in router.sides
                     if (text := side.family.pick(each.address, each.address6))
@@ -375,7 +382,7 @@ class Engine:
         may_forward = any(not self.routers[each.network_id].network.internal for each in ordered)
         path = self.places.task(task.task_id)
         own = Servers(task.resolvers, partial(self.namespaces.open_socket, path)) if task.resolvers else None
-        self.resolver.serve(View(task.task_id, zones, may_forward, own), sockets)
+        self.resolver.serve(View(task.task_id, zones, may_forward, own, task.stack_id), sockets)
         self.loop.soon(lambda: self._hand_over(task.task_id))
 
     def _hand_over(self, task_id: str) -> None:

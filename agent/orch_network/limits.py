@@ -19,6 +19,7 @@ MAX_TASKS: Final = 4096
 """Tasks on one node; each costs a namespace and two DNS sockets."""
 MAX_NETWORKS_PER_TASK: Final = 32
 MAX_SERVICES_PER_NETWORK: Final = 4096
+MAX_EXTRA_SUBNETS: Final = 1024
 MAX_ENDPOINTS: Final = 4096
 """Endpoints of one service."""
 MAX_PEERS: Final = 4096

@@ -77,6 +77,13 @@ class Network:
     gateway6: str = ""
     wire: Wire | None = None
     encrypted: bool = False
+    #: IPv4 subnets that were added when the network became full. They share ``gateway``.
+    extra_subnets: tuple[str, ...] = ()
+
+
+def _read_extra_subnet(value: object, where: str) -> str:
+    parse_subnet(str(value), where)
+    return str(value)
 
 
 def read_network(value: object, where: str = "network") -> Network:
@@ -96,6 +103,7 @@ def read_network(value: object, where: str = "network") -> Network:
         gateway6=fields.text("gateway6", ""),
         wire=fields.value("wire", read_wire, None),
         encrypted=fields.boolean("encrypted", default=False),
+        extra_subnets=fields.objects("extra_subnets", limits.MAX_EXTRA_SUBNETS, _read_extra_subnet, ()),
     )
     fields.done()
     if not network.subnet and not network.subnet6:
@@ -136,6 +144,8 @@ class Task:
     networks: tuple[TaskAddress, ...] = ()
     default_network: str = ""
     resolvers: tuple[str, ...] = ()
+    #: Services of this stack win when several services share a name.
+    stack_id: str = ""
 
 
 def _read_task_address(value: object, where: str) -> TaskAddress:
@@ -173,13 +183,14 @@ def read_task(value: object, where: str = "task") -> Task:
     networks = fields.objects("networks", limits.MAX_NETWORKS_PER_TASK, _read_task_address)
     default_network = fields.optional_identifier("default_network") or (networks[0].network_id if networks else "")
     resolvers = fields.objects("resolvers", limits.DNS_MAX_SERVERS, _read_resolver, ())
+    stack_id = fields.optional_identifier("stack_id")
     fields.done()
     ids = [network.network_id for network in networks]
     if len(set(ids)) != len(ids):
         raise InvalidRequest(f"{where}: task {task_id} names a network twice; one address per network")
     if default_network and default_network not in ids:
         raise InvalidRequest(f"{where}: default_network {default_network} is not among the networks of task {task_id}")
-    return Task(task_id, networks, default_network, resolvers)
+    return Task(task_id, networks, default_network, resolvers, stack_id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +240,7 @@ class Service:
     vip6: str = ""
     ports: tuple[NamedPort, ...] = ()
     avoided: tuple[str, ...] = ()
+    stack_id: str = ""
 
 
 class _Known(Generic[T]):
@@ -323,6 +335,7 @@ def read_service(value: object, where: str = "service") -> Service:
         ports=fields.objects("ports", limits.MAX_PORTS, _read_named_port, ()),
         vip6=fields.text("vip6", ""),
         avoided=fields.objects("avoided", limits.MAX_ENDPOINTS, _read_endpoint_address, ()),
+        stack_id=fields.optional_identifier("stack_id"),
     )
     fields.done()
     if service.vip or service.vip6:

@@ -244,9 +244,11 @@ class Router:
         self._fading[index] = time.monotonic() + _FADING_S
 
     # ---- other nodes -----------------------------------------------------------------------------------------------
-    def move_overlay(self, network: Network) -> None:
-        """Want another way of being carried between nodes; ``lacks_overlay`` and ``repair`` do the rest."""
+    def update(self, network: Network) -> None:
+        """Takes over new overlay settings and added subnets; ``lacks_overlay`` and ``repair`` do the rest."""
         self.network = network
+        for side in self.sides:
+            side.update_subnets(network)
         self.overlay.move(network)
         self._name_node()
         self._nftables.distrust()
@@ -279,7 +281,7 @@ class Router:
     @property
     def subnets(self) -> str:
         """Its subnets, for people."""
-        return " or ".join(filter(None, (self.network.subnet, self.network.subnet6)))
+        return " or ".join(filter(None, (self.network.subnet, *self.network.extra_subnets, self.network.subnet6)))
 
     @property
     def services(self) -> dict[str, Service]:

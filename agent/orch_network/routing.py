@@ -62,7 +62,7 @@ class Routing:
         self.distrust()
         for side in self._sides:
             added = _unreachable_routes(subnets - before, side.family)
-            removed = _unreachable_routes(before - subnets - {side.subnet}, side.family)
+            removed = _unreachable_routes(before - subnets - set(side.subnets), side.family)
             self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
 
     def repair(self, links: Mapping[str, rt.Link]) -> Found:
@@ -112,7 +112,7 @@ class Routing:
         ]
 
     def _wanted_routes(self, side: Side, links: Mapping[str, rt.Link]) -> list[rt.Route]:
-        routes = _unreachable_routes(self._blocked | {side.subnet}, side.family)
+        routes = _unreachable_routes(self._blocked | set(side.subnets), side.family)
         uplink = links.get(limits.ROUTER_UPLINK)
         if uplink is not None:
             outward = rt.Route(side.family.any_address, 0, uplink.index, side.next_hop)

@@ -12,6 +12,7 @@ task    127.0.0.11:53                          -> the resolver's sockets
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_network import limits
@@ -166,26 +167,28 @@ def node_ruleset(family: Family) -> Ruleset:
 
 
 def router_ruleset(
-    subnet: Subnet, gateway: bytes, uplink_address: bytes, *, internal: bool, underlay: bytes = b""
+    subnets: Sequence[Subnet], gateway: bytes, uplink_address: bytes, *, internal: bool, underlay: bytes = b""
 ) -> Ruleset:
     """A router's table: balancing, hairpin, egress; with ``underlay``, this node's address there, the mesh."""
     family = family_of(gateway)
     after = R[family.words :]
     from_uplink = (x.input_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
     to_uplink = (x.output_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
-    from_subnet = (x.source_address(family, R0), x.in_subnet(R0, subnet.network, subnet.prefix_length))
+    in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
+    hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
     # A node's own address names it to the router of the task, which cannot tell clients of two nodes apart otherwise.
     mesh_answers: tuple[Rule, ...] = ()
     mesh_sources: tuple[Rule, ...] = ()
     if underlay:
-        mesh_answers = (
+        mesh_answers = tuple(
             _rule(
                 x.original_destination(family, R0),
-                x.in_subnet(R0, subnet.network, subnet.prefix_length),
+                in_subnet,
                 x.is_answer(R0),
                 x.immediate(R0, MESH_ANSWER_MARK.to_bytes(4, sys.byteorder)),
                 x.set_mark(R0),
-            ),
+            )
+            for in_subnet in in_subnets
         )
         mesh_sources = (
             _rule(
@@ -257,7 +260,7 @@ def router_ruleset(
                     ),
                     *mesh_sources,
                     # Subnets of networks may overlap, so no task address leaves its router.
-                    _rule(*to_uplink, *from_subnet, x.immediate(R2, uplink_address), x.source_nat(family, R2)),
+                    *(_rule(*to_uplink, x.source_address(family, R0), each, *hide_source) for each in in_subnets),
                 ),
             ),
         ),

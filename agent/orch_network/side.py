@@ -56,6 +56,8 @@ class Side:
     def __init__(self, family: Family, network: Network, uplink: Uplink) -> None:
         self.family = family
         self.subnet: Subnet = parse_subnet(family.pick(network.subnet, network.subnet6), "subnet", family)
+        self.extra_subnets: tuple[Subnet, ...] = ()
+        self.update_subnets(network)
         self.gateway = parse_address(family.pick(network.gateway, network.gateway6), "gateway", family)
         self.uplink_address = uplink.router_address(family)
         self.next_hop = uplink.node_address(family)
@@ -65,10 +67,23 @@ class Side:
         self._internal = network.internal
         self._nftables: Nftables
 
+    def update_subnets(self, network: Network) -> None:
+        """Takes over the subnets that were added to the network."""
+        if self.family is IPV4:
+            self.extra_subnets = tuple(parse_subnet(text, "subnet") for text in network.extra_subnets)
+
+    @property
+    def subnets(self) -> tuple[Subnet, ...]:
+        """All subnets of this family."""
+        return (self.subnet, *self.extra_subnets)
+
+    def __contains__(self, address: bytes) -> bool:
+        return address in self.subnet or any(address in subnet for subnet in self.extra_subnets)
+
     def ruleset(self) -> Ruleset:
         """The constant rules."""
         return router_ruleset(
-            self.subnet, self.gateway, self.uplink_address, internal=self._internal, underlay=self.node_name
+            self.subnets, self.gateway, self.uplink_address, internal=self._internal, underlay=self.node_name
         )
 
     def open(self, nftables: Nftables) -> None:
@@ -104,7 +119,7 @@ class Side:
     def tracked_addresses(self) -> set[bytes]:
         """The addresses of this network that have tracked flows."""
         tracked = conntrack.tracked_addresses(self._nftables.netlink, self.family)
-        return {address for address in tracked if address in self.subnet}
+        return {address for address in tracked if address in self}
 
     def forget_stale_flows(self, gone: Collection[bytes], *, spare_unanswered: bool) -> conntrack.Forgotten:
         """Drop tracked flows of removed backends, and all of addresses that nobody has any longer."""
@@ -127,4 +142,4 @@ def sides_of(network: Network, uplink: Uplink) -> tuple[Side, ...]:
 
 def covering(sides: Iterable[Side], address: bytes) -> Side | None:
     """The side whose subnet has an address."""
-    return next((side for side in sides if address in side.subnet), None)
+    return next((side for side in sides if address in side), None)

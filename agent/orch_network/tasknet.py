@@ -193,6 +193,8 @@ class Place:
     subnet: Subnet
     is_default: bool
     wire_gateway: bytes | None = None
+    #: Further subnets of the same network.
+    extra_subnets: tuple[Subnet, ...] = ()
 
     @property
     def family(self) -> Family:
@@ -311,9 +313,21 @@ def wanted_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
             if place.gateway:
                 routes.append(rt.Route(everywhere, 0, each.index, place.gateway, place.address, table))
             if len(plan) > 1 and place.wire_gateway is None:
-                network, length = place.subnet.network, place.subnet.prefix_length
-                routes.append(rt.Route(network, length, each.index, place.gateway, place.address))
+                routes += [
+                    rt.Route(subnet.network, subnet.prefix_length, each.index, place.gateway, place.address)
+                    for subnet in (place.subnet, *place.extra_subnets)
+                ]
     return routes
+
+
+def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[InterfacePlan]) -> None:
+    """Installs the routes of a running task. A damaged namespace is left to the next reconciliation."""
+    with contextlib.suppress(KernelError, OSError), contextlib.ExitStack() as cleanup:
+        fd = netns.open_namespace(path)
+        cleanup.callback(os.close, fd)
+        with namespaces.inside(fd):
+            link = cleanup.enter_context(contextlib.closing(NetlinkSocket(NETLINK_ROUTE)))
+        link.execute([rt.replace_route(route) for route in wanted_routes(plan)])
 
 
 def missing_inside(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:

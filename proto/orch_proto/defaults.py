@@ -219,6 +219,16 @@ SUBNET_PREFIX_LENGTH_IPV6: Final = _integer(
     "default",
     "as every IPv6 subnet (RFC 4291); the pool is the cluster's own /48 of unique local addresses (RFC 4193)",
 )
+FALLBACK_ADDRESS_POOLS: Final = _text(
+    _G,
+    "fallback address pools",
+    "172.16.0.0/12, 192.168.0.0/16, 198.18.0.0/15",
+    "used when routes of the nodes leave no room in the default pool (RFC 1918, RFC 2544)",
+)
+NODE_ROUTES: Final = _integer(
+    _G, "routes that a node reports", 512, "count", "limit", "more are summarized by shorter prefixes"
+)
+HOSTNAME_BYTES: Final = _integer(_G, "host name of a task", 64, "bytes", "limit", "HOST_NAME_MAX of Linux")
 DYNAMIC_PORT_FIRST: Final = _integer(_G, "first dynamic published port", 30_000, "port", "default", "Swarm's")
 DYNAMIC_PORT_LAST: Final = _integer(_G, "last dynamic published port", 32_767, "port", "default", "Swarm's")
 VNI_FIRST: Final = _integer(

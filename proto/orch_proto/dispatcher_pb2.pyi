@@ -863,6 +863,7 @@ class ServiceEndpoints(_message.Message):
     MESH_ADDRESSES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEYS_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    STACK_ID_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """"shop_web"."""
@@ -871,6 +872,8 @@ class ServiceEndpoints(_message.Message):
     """Network through which published ports reach the tasks."""
     proxy_protocol: _builtins.int
     """Version of the PROXY protocol that tasks are told clients' addresses with, at TCP ports in ingress mode; 0: none."""
+    stack_id: _builtins.str
+    """Tasks of this stack prefer the service to others with the same name. Empty outside a stack."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -895,10 +898,11 @@ class ServiceEndpoints(_message.Message):
         mesh_addresses: _abc.Iterable[_builtins.str] | None = ...,
         data_path_keys: _abc.Iterable[Global___DataPathKey] | None = ...,
         proxy_protocol: _builtins.int = ...,
+        stack_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_keys", b"data_path_keys", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_keys", b"data_path_keys", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "service_id", b"service_id", "stack_id", b"stack_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -427,6 +427,7 @@ class NodeDescription(_message.Message):
     POLICIES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
     STOP_REASON_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -448,6 +449,10 @@ class NodeDescription(_message.Message):
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the node's policy allows: "privileged", "device:/dev/fuse", "bind:/srv"."""
 
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Destinations of the host's routes, without default routes: "10.0.0.0/16". Automatic subnets avoid them."""
+
     def __init__(
         self,
         *,
@@ -460,10 +465,11 @@ class NodeDescription(_message.Message):
         policies: _abc.Iterable[_builtins.str] | None = ...,
         data_path_key: _builtins.bytes = ...,
         stop_reason: Global___NodeStopReason.ValueType = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "resources", b"resources", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "resources", b"resources", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.go_template import Lookup, TemplateError, Templates
 from orch_proto.modes import slot_of
@@ -29,6 +30,8 @@ FACTS: Final = frozenset(
     }
 )
 """What a placeholder may name, after its dot."""
+#: RFC 1035, section 2.3.4.
+_DNS_LABEL_BYTES: Final = 63
 _ANY = re.compile(r"\{\{.*?\}\}")
 _OURS = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
 _PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
@@ -132,3 +135,14 @@ def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
         return text
     facts = facts_of(task, node)
     return _fill(text, lambda kind, name: facts[name] if kind == "fact" else task.service_labels.get(name, ""))
+
+
+def hostname_problem(name: str) -> str:
+    """Returns why an expanded host name is too long for the kernel or for DNS, or "" if it fits."""
+    size, limit = len(name.encode()), defaults.HOSTNAME_BYTES
+    if size > limit:
+        shown = name if len(name) <= 2 * limit else f"{name[: 2 * limit]}..."
+        return f"host name '{shown}' is too long ({size} bytes, Linux allows {limit})"
+    if any(len(label) > _DNS_LABEL_BYTES for label in name.split(".")):
+        return f"host name '{name}' is too long ({size} bytes without a dot, DNS allows {_DNS_LABEL_BYTES})"
+    return ""

@@ -262,3 +262,29 @@ def test_tasks_of_internal_networks_ask_nobody_outside(upstream: UpstreamServer,
     inner = net.attach(task("inner", "10.0.1.5"))
     assert resolve(inner, "example.com").header.rcode == NXDOMAIN
     assert upstream.seen == []
+
+
+def test_names_prefer_the_own_stack(net: NetworkClient) -> None:
+    """Every form of a shared name means the own stack's service, even if that has no tasks or is on another network."""
+    net.network_set(FRONT)
+    net.network_set(BACK)
+    own = replace(service("a_db", "10.0.2.2", ("a1", "10.0.2.11"), aliases=("db", "sql")), stack_id="a")
+    other = service("b_db", "10.0.1.2", ("b1", "10.0.1.11"), ("b2", "10.0.1.12"), aliases=("db", "sql", "only-b"))
+    net.services_set(BACK.id, [own])
+    net.services_set(FRONT.id, [replace(other, stack_id="b")])
+    both = (TaskAddress(FRONT.id, "10.0.1.5"), TaskAddress(BACK.id, "10.0.2.5"))
+    path = net.attach(Task("asker", both, FRONT.id, stack_id="a"))
+    expected = {
+        **dict.fromkeys(("db", "sql"), "10.0.2.2"),
+        **dict.fromkeys(("tasks.db", "tasks.sql", "1.db"), "10.0.2.11"),
+        **dict.fromkeys(("b_db", "only-b", "db.front"), "10.0.1.2"),
+        "2.db": "",
+    }
+    assert {name: " ".join(addresses(resolve(path, name))) for name in expected} == expected
+    assert [str(each.rdata.target) for each in resolve(path, "_80._tcp.db", SRV).rr] == ["1.a_db.back."]
+    net.service_patch(BACK.id, replace(own, endpoints=()))
+    assert addresses(resolve(path, "tasks.db")) == []
+    net.service_patch(FRONT.id, replace(own, vip="10.0.1.3", endpoints=()))
+    assert addresses(resolve(path, "db.front")) == ["10.0.1.3"]
+    outsider = net.attach(replace(task("proxy", "10.0.1.6"), stack_id="c"))
+    assert addresses(resolve(outsider, "db")) == ["10.0.1.2", "10.0.1.3"]

@@ -54,15 +54,15 @@ class Invariants:
 
     def _addresses(self, reader: Reader) -> None:
         taken: dict[tuple[str, str], str] = {}
-        subnets: dict[str, ipaddress.IPv4Network] = {}
+        subnets: dict[ipaddress.IPv4Network, str] = {}
         for network in reader.all(Network):
-            if network.ipam.pools:
-                subnet = ipaddress.IPv4Network(network.ipam.pools[0].subnet)
-                for other, theirs in subnets.items():
+            for pool in network.ipam.pools:
+                subnet = ipaddress.IPv4Network(pool.subnet)
+                for theirs, other in subnets.items():
                     if theirs.overlaps(subnet):
                         self.broken.append(f"networks {other} and {network.id} overlap: {theirs}, {subnet}")
-                subnets[network.id] = subnet
-                taken[(network.id, network.ipam.pools[0].gateway)] = "gateway"
+                subnets[subnet] = network.id
+                taken[(network.id, pool.gateway)] = "gateway"
         owners = [
             (vip.network_id, vip.address, f"service {service.id}")
             for service in reader.all(Service)

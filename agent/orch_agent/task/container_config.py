@@ -47,7 +47,7 @@ def container_config(
         args=list(arguments),
         env=process.environment(task, image, node),
         cwd=posixpath.join("/", spec.working_dir or image.working_dir or ""),
-        hostname=process.hostname(task, node)[:64],
+        hostname=process.hostname(task, node),
         readonly_rootfs=spec.read_only_root,
         capabilities=capabilities(["ALL"] if spec.privileges.privileged else spec.cap_add, spec.cap_drop),
         sysctls=_sysctls(spec, host_network=host_network),

@@ -39,7 +39,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.families import by_family
 from orch_proto.image_mounts import image_mounts, mounted_image
-from orch_proto.placeholders import NodeFacts
+from orch_proto.placeholders import NodeFacts, hostname_problem
 from orch_proto.volume_drivers import file_system_of
 from orch_rpc import logs
 from orch_runtime.errors import InvalidConfig
@@ -361,6 +361,7 @@ class Preparation:
             networks=tuple(addresses),
             default_network=outward[0] if outward else "",
             resolvers=tuple(task.spec.container.dns.nameservers),
+            stack_id=task.stack_id,
         )
         try:
             answer = await self._network.call(
@@ -394,6 +395,8 @@ class Preparation:
         config = container_config(task, image, arguments, made.mounts, self._node)
         if not made.is_recalled:
             open_up(config, task)
+            if problem := hostname_problem(config.get("hostname", "")):
+                raise TaskFailure(f"{problem}: give the service a shorter hostname", types.FAILURE_REASON_START)
         return Prepared(
             image_id=made.image.id,
             request=ContainerRequest(

@@ -33,6 +33,7 @@ class View:
     zones: Sequence[zone.Zone]
     may_forward: bool
     own_servers: Servers | None = None
+    stack_id: str = ""
     kept: KeptAnswers = field(init=False)
 
     def __post_init__(self) -> None:
@@ -171,7 +172,7 @@ class Resolver:
                 return None
             records = Records(message.TYPE_PTR, [message.encode_name(name) for name in names], limits.DNS_TTL_S)
             return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", 1
-        addresses = zone.lookup(view.zones, query.name)
+        addresses = zone.lookup(view.zones, query.name, view.stack_id)
         if addresses is None:
             return self._answer_servers(view, query, limit) if query.name.startswith("_") else None
         wants_ipv6 = query.kind == message.TYPE_AAAA or (query.kind == message.TYPE_ANY and not addresses.ipv4)
@@ -187,7 +188,7 @@ class Resolver:
     @staticmethod
     def _answer_servers(view: View, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
         """For ``_PORT._PROTOCOL.SERVICE``: a port without a name, or a service without tasks, does not exist."""
-        found = zone.servers(view.zones, query.name)
+        found = zone.servers(view.zones, query.name, view.stack_id)
         if found is None:
             return None
         if not found:

@@ -6,15 +6,19 @@ tasks.web               the addresses of all endpoints
 HOSTNAME                one endpoint, by its own aliases
 NAME.NETWORK            any of these, of one network by name
 _80._tcp.web            (SRV) the port and name of each endpoint; _http._tcp.web where the port has that name
+
+If a service of the task's own stack has a name, services of other stacks are left out of the answer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from orch_network.addresses import IPV4, IPV6, parse_address
 from orch_network.protocol import Endpoint, Service
+
+_T = TypeVar("_T")
 
 
 class Addresses(NamedTuple):
@@ -59,12 +63,15 @@ class Zone:
         self._reverse: dict[bytes, dict[str, str]] = {}
         self._services: dict[str, dict[str, Service]] = {}
         """By their names and aliases, then by id."""
+        self._stack_ids: dict[str, str] = {}
+        """By service id."""
         self.version = 0
         """Another one after each change."""
 
     def put(self, service: Service) -> None:
         """Add or replace the names of a service."""
         self.remove(service.id)
+        self._stack_ids[service.id] = service.stack_id
         names = service_names(service)
         for name, addresses in names.items():
             self._names.setdefault(name, {})[service.id] = addresses
@@ -78,6 +85,7 @@ class Zone:
     def remove(self, service_id: str) -> None:
         """Forget the names of a service; an unknown one is fine."""
         self.version += 1
+        self._stack_ids.pop(service_id, None)
         names, addresses, titles = self._owned.pop(service_id, ((), (), ()))
         for title in titles:
             named = self._services[title]
@@ -95,28 +103,36 @@ class Zone:
             if not reverse_owners:
                 del self._reverse[address]
 
-    def lookup(self, name: str) -> Addresses | None:
-        """The addresses of a name in lower case; None if this network does not know it."""
-        owners = self._names.get(name)
-        if owners is None and name.endswith(self._suffix):
-            owners = self._names.get(name[: -len(self._suffix)])
-        if owners is None:
-            return None
-        if len(owners) == 1:
-            return next(iter(owners.values()))
-        return _all_of(owners.values())
+    def _find(self, table: dict[str, dict[str, _T]], name: str, stack_id: str) -> list[_T]:
+        owners = table.get(name) or table.get(name.removesuffix(self._suffix), {})
+        return [value for owner, value in owners.items() if not stack_id or self._stack_ids[owner] == stack_id]
 
-    def servers(self, name: str) -> tuple[Server, ...] | None:
-        """Who serves ``_PORT._PROTOCOL.SERVICE``; None if the service is not known here."""
+    def belongs_to(self, name: str, stack_id: str) -> bool:
+        """Returns whether a stack has the name. It has every ``SLOT.NAME`` of its services, even for empty slots."""
+        slot, _, title = name.partition(".")
+        return bool(
+            self._find(self._names, name, stack_id)
+            or (slot.isdecimal() and self._find(self._services, title, stack_id))
+        )
+
+    def lookup(self, name: str, stack_id: str = "") -> Addresses | None:
+        """Returns the addresses of a lower-case name, or None. ``stack_id`` limits the search to one stack."""
+        found = self._find(self._names, name, stack_id)
+        if not found:
+            return None
+        return found[0] if len(found) == 1 else _all_of(found)
+
+    def servers(self, name: str, stack_id: str = "") -> tuple[Server, ...] | None:
+        """Returns who serves ``_PORT._PROTOCOL.SERVICE``, or None. ``stack_id`` limits the search to one stack."""
         port, protocol, title = (*name.split(".", 2), "", "")[:3]
-        services = self._services.get(title) or self._services.get(title.removesuffix(self._suffix))
-        if services is None or port[:1] != "_" or protocol[:1] != "_":
+        services = self._find(self._services, title, stack_id)
+        if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
             Server(
                 number, f"{_task_name(each, service)}{self._suffix}", _parsed(each.address, each.address6, "endpoint")
             )
-            for service in services.values()
+            for service in services
             if (number := _port_number(service, port[1:], protocol[1:]))
             for each in service.endpoints
         )
@@ -184,19 +200,26 @@ def service_reverse(service: Service) -> dict[bytes, str]:
     return reverse
 
 
-def lookup(zones: Iterable[Zone], name: str) -> Addresses | None:
-    """What a task that is in ``zones`` sees under a name; None if none of them knows it."""
+def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
+    """Returns the stack to search: the task's own if it has the name, otherwise "" for all stacks."""
+    return stack_id if stack_id and any(zone.belongs_to(name, stack_id) for zone in zones) else ""
+
+
+def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:
+    """Resolves a name for a task of a stack that is in ``zones``. Returns None if the name is unknown."""
     found: Addresses | None = None
+    scope = _scope(zones, name, stack_id)
     for zone in zones:
-        addresses = zone.lookup(name)
+        addresses = zone.lookup(name, scope)
         if addresses is not None:
             found = addresses if found is None else _all_of((found, addresses))
     return found
 
 
-def servers(zones: Iterable[Zone], name: str) -> tuple[Server, ...] | None:
+def servers(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[Server, ...] | None:
     """What a task that is in ``zones`` sees of a service's port; None if none of them knows the service."""
-    found = [each for zone in zones if (each := zone.servers(name)) is not None]
+    scope = _scope(zones, name.split(".", 2)[-1], stack_id)
+    found = [each for zone in zones if (each := zone.servers(name, scope)) is not None]
     return tuple(server for each in found for server in each) if found else None
 
 

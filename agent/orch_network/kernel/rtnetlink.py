@@ -43,6 +43,7 @@ RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 RTN_UNICAST, RTN_LOCAL, RTN_UNREACHABLE = 1, 2, 7
 RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 0, 253
 RTNH_F_ONLINK = 4
+RTM_F_CLONED = 0x200
 RTPROT_ORCH = 111
 """Our mark on routes (a number that linux/rtnetlink.h leaves free), so that reconciliation touches no one else's."""
 NDA_DST, NDA_LLADDR = 1, 2
@@ -285,6 +286,14 @@ def read_address(body: bytes) -> tuple[int, bytes, int]:
 def list_routes(family: Family = IPV4) -> Request:
     """Dump of one family's routes; read each body with ``read_route``."""
     return Request("list routes", RTM_GETROUTE, 0, _ROUTE.pack(family.number, 0, 0, 0, 0, 0, 0, 0, 0))
+
+
+def read_destination(body: bytes) -> tuple[bytes, int] | None:
+    """Returns the address and prefix length of a route of any owner, or None for a default or cached route."""
+    family, prefix_length, *_, flags = _ROUTE.unpack_from(body)
+    if family not in (IPV4.number, IPV6.number) or not prefix_length or flags & RTM_F_CLONED:
+        return None
+    return parse_attributes(body, _ROUTE.size)[RTA_DST], prefix_length
 
 
 def read_route(body: bytes) -> Route | None:

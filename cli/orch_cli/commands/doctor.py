@@ -30,7 +30,8 @@ async def _run(arguments: argparse.Namespace) -> int:
 
     async with control(arguments.host) as stub:
         examination = await examine(stub)
-    findings = diagnose(examination)
+        clashes = await _subnet_clashes(stub)
+    findings = [*clashes, *diagnose(examination)]
     problems = [finding for finding in findings if not finding.note]
     ways = sum(len(result.probes) for result in examination.probed.values())
     if arguments.format == "json":
@@ -40,6 +41,16 @@ async def _run(arguments: argparse.Namespace) -> int:
     else:
         _print_text(findings, len(examination.nodes), ways)
     return EXIT_ERROR if problems else EXIT_OK
+
+
+async def _subnet_clashes(stub: ControlAsyncStub) -> list[Finding]:
+    from orch_cli.commands.common import fetch
+    from orch_cli.doctor.subnets import subnet_clashes
+    from orch_proto.objects_pb2 import Network, Node
+    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_NODE
+
+    networks = [each for each in await fetch(stub, OBJECT_KIND_NETWORK) if isinstance(each, Network)]
+    return subnet_clashes(networks, [each for each in await fetch(stub, OBJECT_KIND_NODE) if isinstance(each, Node)])
 
 
 def _print_text(findings: Sequence[Finding], nodes: int, ways: int) -> None:

@@ -6,9 +6,9 @@ import ipaddress
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from orch_proto.routes import Subnet
 from orch_proto.types_pb2 import IpamPool
 
-Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _PREFIX_LENGTHS = {4: (8, 29), 6: (16, 125)}
@@ -40,22 +40,16 @@ def choose_subnet(
     Raises:
         NoAddress: every subnet is taken.
     """
-    hosts = [ipaddress.ip_address(address) for address in avoid]
-    taken = sorted(used, key=lambda network: int(network.network_address))
+    taken = sorted((*used, *map(ipaddress.ip_network, avoid)), key=lambda network: int(network.network_address))
     for pool in pools:
         block = ipaddress.ip_network(pool)
         size = 1 << (block.max_prefixlen - prefix_length)
-        position, end = int(block.network_address), int(block.broadcast_address)
-        while position + size - 1 <= end:
-            candidate = type(block)((position, prefix_length))
-            clash = next((network for network in taken if network.overlaps(candidate)), None)
-            if clash is not None:
-                beyond = int(clash.broadcast_address) + 1
-                position = max(position + size, (beyond + size - 1) // size * size)
-            elif any(host in candidate for host in hosts):
-                position += size
-            else:
-                return candidate
+        position = int(block.network_address)
+        for network in taken:
+            if network.version == block.version and int(network.network_address) < position + size:
+                position = max(position, (int(network.broadcast_address) // size + 1) * size)
+        if position + size - 1 <= int(block.broadcast_address):
+            return type(block)((position, prefix_length))
     raise NoAddress(
         f"no free subnet of /{prefix_length} in {', '.join(pools)}: remove networks that are not used, or name a subnet"
     )
@@ -112,6 +106,15 @@ class AddressBook:
         for address in pool.auxiliary_addresses.values():
             self._owner[int(self._address(address))] = "network"
 
+    @property
+    def is_full(self) -> bool:
+        """Whether every address of the subnet is taken."""
+        return len(self._owner) >= self.subnet.num_addresses
+
+    def has_owner(self, owner: str) -> bool:
+        """Returns whether the owner has an address here."""
+        return owner in self._held
+
     def claim(self, owner: str, address: str) -> bool:
         """Notes that an owner has an address, as the store says. False when another one has it or it lies outside."""
         number = int(self._address(address.partition("/")[0]))
@@ -158,27 +161,45 @@ class AddressBook:
 
 
 class NetworkBook:
-    """The addresses of one network, of each family that it has."""
+    """The addresses of one network, in all of its subnets."""
 
     def __init__(self, pools: Iterable[IpamPool]) -> None:
-        self._books = {book.subnet.version: book for book in map(AddressBook, pools)}
+        self._books = [AddressBook(pool) for pool in pools]
 
     def __str__(self) -> str:
-        return " or ".join(str(book.subnet) for book in self._books.values())
+        return " or ".join(str(book.subnet) for book in self._books)
+
+    def extend(self, pools: Sequence[IpamPool]) -> bool:
+        """Takes the network's current pools, which are only ever appended to. Returns whether any is new."""
+        added = pools[len(self._books) :]
+        self._books += map(AddressBook, added)
+        return bool(added)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the network has run out of IPv4 addresses."""
+        books = self._of_version(4)
+        return bool(books) and all(book.is_full for book in books)
+
+    def _of_version(self, version: int) -> list[AddressBook]:
+        return [book for book in self._books if book.subnet.version == version]
+
+    def _covering(self, address: str) -> list[AddressBook]:
+        parsed = ipaddress.ip_address(address.partition("/")[0])
+        return [book for book in self._books if parsed in book.subnet]
 
     def claim(self, owner: str, address: str) -> bool:
         """Notes that an owner has an address. False when another one has it or no subnet of the network covers it."""
-        book = self._books.get(6 if ":" in address else 4)
-        return book is not None and book.claim(owner, address)
+        return any(book.claim(owner, address) for book in self._covering(address))
 
     def reserve(self, addresses: Collection[str]) -> None:
         """Never gives out these; see `AddressBook.reserve`."""
-        for book in self._books.values():
+        for book in self._books:
             book.reserve(addresses)
 
     def release(self, owner: str) -> None:
         """Takes back what an owner has."""
-        for book in self._books.values():
+        for book in self._books:
             book.release(owner)
 
     def allocate(self, owner: str) -> list[str]:
@@ -187,8 +208,13 @@ class NetworkBook:
         Raises:
             NoAddress: all of a family are taken.
         """
-        return [book.allocate(owner) for book in self._books.values()]
+        # The newest subnet comes first: an older one is nearly full, and would reuse a released address at once.
+        return [
+            max(reversed(books), key=lambda book: (book.has_owner(owner), not book.is_full)).allocate(owner)
+            for version in (4, 6)
+            if (books := self._of_version(version))
+        ]
 
     def with_prefix(self, address: str) -> str:
         """The address as an interface carries it."""
-        return self._books[6 if ":" in address else 4].with_prefix(address)
+        return self._covering(address)[0].with_prefix(address)

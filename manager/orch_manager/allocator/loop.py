@@ -9,16 +9,25 @@ What cannot be had stands as a sentence in the task's message and is tried again
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterable
 
 from orch_manager import tasks as states
-from orch_manager.allocator.addresses import NetworkBook, NoAddress, Subnet, check_subnet, choose_subnet
-from orch_manager.allocator.planning import host_addresses, pool_asked, pools_of, wanted_versions
+from orch_manager.allocator.addresses import NetworkBook, NoAddress, check_subnet
+from orch_manager.allocator.planning import (
+    additional_pool,
+    automatic_subnet,
+    host_addresses,
+    pool_asked,
+    taken_subnets,
+    wanted_versions,
+)
 from orch_manager.allocator.ports import PortBook
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
 from orch_proto import defaults, network_needs
-from orch_proto.objects_pb2 import Cluster, Network, Service, Task
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
+from orch_proto.routes import Subnet
 from orch_proto.types_pb2 import EndpointMode, IpamPool, NetworkAttachment, NetworkAttachmentConfig, VirtualIp
 
 
@@ -35,6 +44,8 @@ class Allocator:
         self._starved_networks: set[str] = set()
         self._starved_services: set[str] = set()
         self._stuck: dict[str, None] = {}
+        #: Full networks that cannot grow, until a network or a route goes away.
+        self._cannot_grow: set[str] = set()
         self._data_path_port = 0
 
     # ---- the loop's shape --------------------------------------------------------------------------
@@ -59,6 +70,9 @@ class Allocator:
             self._observe_service(object_id, old, new)
         elif isinstance(new, Network) or isinstance(old, Network):
             self._observe_network(object_id, new if isinstance(new, Network) else None)
+        elif isinstance(old, Node):
+            if not isinstance(new, Node) or old.description.routes != new.description.routes:
+                self._retry_subnets()
         elif isinstance(new, Cluster) and new.spec.network.data_path_port != self._data_path_port:
             self._data_path_port = new.spec.network.data_path_port
             self._networks.update(self._books)
@@ -75,11 +89,17 @@ class Allocator:
             self._networks.discard(network_id)
             self._allocate_network(workspace, network_id)
         for service_id in sorted(self._services):
+            service = workspace.get(Service, service_id)
+            if service is not None and not self._grow_full_networks(workspace, service.spec.task.networks):
+                return None
             if not workspace.may_touch(Service, service_id):
                 return None
             self._services.discard(service_id)
             self._allocate_service(workspace, service_id)
         for task_id in list(self._tasks):
+            task = workspace.get(Task, task_id)
+            if task is not None and not self._grow_full_networks(workspace, task.spec.networks):
+                return None
             if not workspace.may_touch(Task, task_id):
                 return None
             del self._tasks[task_id]
@@ -93,13 +113,21 @@ class Allocator:
             self._books.pop(network_id, None)
             self._networks.discard(network_id)
             self._starved_networks.discard(network_id)
-            self._networks |= self._starved_networks
-            self._starved_networks.clear()
+            self._retry_subnets()
         elif not network.ipam.pools:
             self._networks.add(network_id)
         elif network_id not in self._books:
             self._books[network_id] = NetworkBook(network.ipam.pools)
             self._retry_stuck()
+        elif self._books[network_id].extend(network.ipam.pools):
+            self._retry_stuck()
+
+    def _retry_subnets(self) -> None:
+        """Retries everything that needs a subnet, because one may have become free."""
+        self._networks |= self._starved_networks
+        self._starved_networks.clear()
+        self._cannot_grow.clear()
+        self._retry_stuck()
 
     def _observe_service(self, service_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         if not isinstance(new, Service):
@@ -176,6 +204,23 @@ class Allocator:
         edited.vni = next(vni for vni in range(defaults.VNI_FIRST, defaults.VNI_DOCTOR) if vni not in taken)
         workspace.put(edited)
 
+    def _grow_full_networks(self, workspace: Workspace, attachments: Iterable[NetworkAttachmentConfig]) -> bool:
+        """Adds a subnet to each of these networks that is full. Returns False if that needs another transaction."""
+        for attachment in attachments:
+            book, network = self._books.get(attachment.target), workspace.get(Network, attachment.target)
+            if book is None or network is None or not book.is_full or network.id in self._cannot_grow:
+                continue
+            if not workspace.may_touch(Network, network.id):
+                return False
+            pool = additional_pool(workspace, network)
+            if pool is None:
+                self._cannot_grow.add(network.id)
+                continue
+            grown = workspace.edit(network)
+            grown.ipam.pools.append(pool)
+            workspace.put(grown)
+        return True
+
     @staticmethod
     def _choose_pool(workspace: Workspace, network: Network, used: list[tuple[str, Subnet]], version: int) -> IpamPool:
         pool = IpamPool()
@@ -183,8 +228,7 @@ class Allocator:
         if pool.subnet:
             subnet = check_subnet(pool.subnet, used)
         else:
-            pools, length = pools_of(next(iter(workspace.all(Cluster)), Cluster()), version)
-            subnet = choose_subnet(pools, length, (subnet for _, subnet in used), host_addresses(workspace))
+            subnet = automatic_subnet(workspace, version, taken_subnets(workspace))
             pool.subnet = str(subnet)
         if not pool.gateway:
             pool.gateway = str(subnet.network_address + 1)

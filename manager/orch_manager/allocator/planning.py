@@ -9,14 +9,16 @@ import hashlib
 import ipaddress
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
-from orch_manager.allocator.addresses import Address, NoAddress, Subnet, check_subnet, choose_subnet
+from orch_manager.allocator.addresses import Address, NoAddress, check_subnet, choose_subnet
 from orch_manager.store.tables import Reader
 from orch_proto import defaults, network_needs
 from orch_proto.modes import concurrent_tasks
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
 from orch_proto.published_ports import names_interface
+from orch_proto.routes import Subnet, nodes_by_route
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
 
@@ -47,6 +49,55 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
         pools or [defaults.ADDRESS_POOL],
         cluster.spec.network.subnet_prefix_length or defaults.SUBNET_PREFIX_LENGTH,
     )
+
+
+def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
+    """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
+
+    Args:
+        reader: the store.
+        version: 4 or 6.
+        used: the subnets of all networks.
+        preferred_length: a prefix length to try first. Longer ones follow, up to the cluster's usual length.
+
+    Raises:
+        NoAddress: no subnet is free. The message names a route that is in the way, if there is one.
+    """
+    pools, length = pools_of(next(iter(reader.all(Cluster)), Cluster()), version)
+    if pools == [defaults.ADDRESS_POOL]:
+        pools += defaults.FALLBACK_ADDRESS_POOLS.split(", ")
+    routes, hosts = nodes_by_route(reader.all(Node)), host_addresses(reader)
+    for candidate in range(min(preferred_length or length, length), length + 1):
+        with suppress(NoAddress):
+            return choose_subnet(pools, candidate, [*used, *routes], hosts)
+    blocked = choose_subnet(pools, length, used, hosts)
+    route = next(route for route in routes if route.overlaps(blocked))
+    raise NoAddress(
+        f"every free subnet in {', '.join(pools)} overlaps a route, such as {route} on node {routes[route][0]}",
+        "name a subnet for the network: ipam.config in a stack file, or orch network create --subnet",
+    )
+
+
+def taken_subnets(reader: Reader) -> list[Subnet]:
+    """Returns the subnets that networks have, or have asked for and not yet received."""
+    pools = (pool for network in reader.all(Network) for pool in network.ipam.pools or network.spec.ipam.pools)
+    return [ipaddress.ip_network(pool.subnet, strict=False) for pool in pools if pool.subnet]
+
+
+def additional_pool(reader: Reader, network: Network) -> IpamPool | None:
+    """Returns another IPv4 subnet for a full network, if possible twice as large as its largest one.
+
+    The pool has no gateway, because the network keeps its first one. The result is None if the user chose the
+    network's subnet, or if no subnet is free.
+    """
+    if pool_asked(network.spec, IPV4).subnet:
+        return None
+    subnets = (ipaddress.ip_network(pool.subnet) for pool in network.ipam.pools)
+    shortest = min(subnet.prefixlen for subnet in subnets if subnet.version == IPV4)
+    try:
+        return IpamPool(subnet=str(automatic_subnet(reader, IPV4, taken_subnets(reader), shortest - 1)))
+    except NoAddress:
+        return None
 
 
 def unique_local_pool(cluster_id: str) -> str:
@@ -105,8 +156,7 @@ class SubnetPlan:
             if covered is not None:
                 raise NoAddress(f"subnet {asked} covers {covered}, the address of a node, which would be cut off")
             return subnet
-        pools, length = pools_of(next(iter(self._reader.all(Cluster)), Cluster()), version)
-        return choose_subnet(pools, length, (subnet for _, subnet in self._used), hosts)
+        return automatic_subnet(self._reader, version, [subnet for _, subnet in self._used])
 
 
 def check_holders(reader: Reader, networks: Sequence[NetworkSpec], what: str) -> None:

@@ -12,6 +12,7 @@ from orch_manager.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.ca.removed import remember_removed
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
+from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.network_drivers import refuse_taken_port
 from orch_manager.control.nodes import NodeRules, removal_refusal
 from orch_manager.control.policies import check_policies
@@ -122,6 +123,7 @@ class Objects:
         if label == "service":
             check_ports(transaction, spec, "", what)
             check_policies(transaction, spec, what)
+            check_hostname(transaction, spec, what)
             _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}))
             item = Service(id=object_id, spec=spec, spec_version=1)
             begin_waiting(item, self._clock.unix_ms())
@@ -268,6 +270,7 @@ class Objects:
         check_ports(transaction, spec, service.id, what)
         if not rollback:
             check_policies(transaction, spec, what)
+            check_hostname(transaction, spec, what, service.spec)
         elif missing := missing_references(transaction, spec.task):
             why = f"its previous version uses what has since been removed: {', '.join(missing)}"
             raise FailedPrecondition(what, why, "deploy the earlier stack file instead")

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from orch_manager.allocator.addresses import NoAddress, Subnet, check_subnet
+from orch_manager.allocator.addresses import NoAddress, check_subnet
 from orch_manager.control import network_drivers
 from orch_manager.scheduler.constraints import ConstraintSyntaxError, check_preference, parse
 from orch_proto import defaults
@@ -27,6 +27,7 @@ from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.placeholders import inserted_label_bytes
 from orch_proto.published_ports import exclude, names_interface, place_of, ports_clash
 from orch_proto.registries import login_name, stack_of
+from orch_proto.routes import Subnet
 from orch_proto.specs_pb2 import (
     ClusterSpec,
     ConfigSpec,

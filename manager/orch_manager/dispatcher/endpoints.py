@@ -9,11 +9,8 @@ from orch_proto.families import by_family
 from orch_proto.modes import slot_of
 from orch_proto.network_needs import DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
-from orch_proto.placeholders import NodeFacts, expand
+from orch_proto.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
-
-#: RFC 1035, section 2.3.4. Endpoints go to every node of a network, so their size must be limited.
-_DNS_NAME_LENGTH = 253
 
 
 def alias_in_stack(service: Service, stack: Stack | None) -> str:
@@ -41,6 +38,7 @@ def describe(reader: Reader, service: Service) -> ServiceEndpoints:
     spec = service.spec
     described = ServiceEndpoints(
         service_id=service.id,
+        stack_id=service.stack_id,
         name=spec.annotations.name,
         mode=spec.endpoint.mode or EndpointMode.ENDPOINT_MODE_VIP,
         ports=service.endpoint.ports,
@@ -114,6 +112,9 @@ def meshed_network(described: ServiceEndpoints) -> str:
 
 
 def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
+    hostname = expand(task.spec.container.hostname, task, NodeFacts.of(node))
+    if hostname_problem(hostname):
+        hostname = ""  # The node rejects the task and reports why. The name could be huge, so it is not sent around.
     for attachment in task.networks:
         there = on.get(attachment.network_id)
         if there is not None and attachment.addresses:
@@ -126,7 +127,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
                 node_id=task.node_id,
                 hostname=f"{task.service_name}.{slot_of(task)}.{task.id}",
                 data_path_address=node.description.data_path_address,
-                given_hostname=expand(task.spec.container.hostname, task, NodeFacts.of(node))[:_DNS_NAME_LENGTH],
+                given_hostname=hostname,
             )
             (there.endpoints if gets_traffic(task) else there.silent).append(endpoint)
 

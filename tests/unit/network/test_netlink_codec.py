@@ -138,7 +138,7 @@ def test_rules_are_told_apart_by_their_tags() -> None:
     """Each rule's tag follows from its content: equal rulesets have equal tags, others differ."""
     subnet = parse_subnet("10.0.1.0/24", "test")
     routers = [
-        router_ruleset(subnet, ADDRESS, bytes((169, 254, 64, n)), internal=inner) for n in (2, 6) for inner in (0, 1)
+        router_ruleset([subnet], ADDRESS, bytes((169, 254, 64, n)), internal=inner) for n in (2, 6) for inner in (0, 1)
     ]
     tags = [tuple(rule.tag for _, rules in each.chains for rule in rules or ()) for each in routers]
     assert len(set(tags)) == 4

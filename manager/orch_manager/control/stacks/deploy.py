@@ -14,6 +14,7 @@ from orch_manager import tasks as states
 from orch_manager.allocator.addresses import NoAddress
 from orch_manager.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.clock import IdSource
+from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.policies import check_policies
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
@@ -290,6 +291,7 @@ class Deployer:
         check_ports(self._reader, spec, present.id if present else "", self._what)
         self._refuse_impossible_reservations(spec)
         check_policies(self._reader, spec, self._what)
+        check_hostname(self._reader, spec, self._what)
         if present is not None:
             spec.task.force_update = present.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
         if present is None:

@@ -1,0 +1,51 @@
+"""Refuses services whose host name is too long once its template is expanded.
+
+Nodes check each task again, because a node with a longer name may join later.
+"""
+
+from __future__ import annotations
+
+from orch_manager.clock import ID_LENGTH
+from orch_manager.scheduler.constraints import first_broken
+from orch_manager.store.tables import Reader
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.placeholders import NodeFacts, expand, hostname_problem
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import InvalidArgument
+
+_SAMPLE_ID = "x" * ID_LENGTH
+
+
+def check_hostname(reader: Reader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
+    """Checks the host name of the highest slot on every node that meets the service's constraints.
+
+    Args:
+        reader: has the nodes.
+        spec: the service.
+        what: the operation, for the message.
+        previous: the specification that is replaced. A problem that it already had does not block other changes.
+
+    Raises:
+        InvalidArgument: the name is too long.
+    """
+    template = spec.task.container.hostname
+    if not template or not (problem := _first_problem(reader, spec)):
+        return
+    if previous is None or previous.task.container.hostname != template or not _first_problem(reader, previous):
+        raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}", "give it a shorter hostname")
+
+
+def _first_problem(reader: Reader, spec: ServiceSpec) -> str:
+    task = Task(
+        id=_SAMPLE_ID,
+        service_id=_SAMPLE_ID,
+        node_id=_SAMPLE_ID,
+        service_name=spec.annotations.name,
+        service_labels=spec.annotations.labels,
+    )
+    if spec.mode.WhichOneof("mode") not in ("global", "global_job"):
+        task.slot = max(1, spec.mode.replicated.replicas, spec.mode.replicated_job.total_completions)
+    constraints = tuple(spec.task.placement.constraints)
+    nodes = [NodeFacts.of(node) for node in reader.all(Node) if not first_broken(constraints, node)]
+    names = (expand(spec.task.container.hostname, task, node) for node in nodes or [NodeFacts(_SAMPLE_ID, "x")])
+    return next(filter(None, map(hostname_problem, names)), "")

@@ -1,0 +1,52 @@
+"""The routes in a node's description: the address ranges that its host uses, which networks must not hide."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Node
+
+Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
+#: By IP version. Broader routes act as default routes, such as a VPN's 0.0.0.0/1 or fd00::/8, and cannot be avoided.
+_SHORTEST_PREFIX: Final = {4: 8, 6: 9}
+
+
+def _is_relevant(route: Subnet) -> bool:
+    is_special = route.is_link_local or route.is_loopback or route.is_multicast
+    return route.prefixlen >= _SHORTEST_PREFIX[route.version] and not is_special
+
+
+def _outermost(routes: Iterable[Subnet]) -> list[Subnet]:
+    kept: list[Subnet] = []
+    for route in sorted(routes, key=lambda each: (each.version, int(each.network_address), each.prefixlen)):
+        if not kept or route.network_address not in kept[-1]:
+            kept.append(route)
+    return kept
+
+
+def summarize(routes: Iterable[Subnet]) -> list[str]:
+    """Returns at most `defaults.NODE_ROUTES` sorted prefixes that cover all relevant routes."""
+    kept = _outermost(filter(_is_relevant, routes))
+    while len(kept) > defaults.NODE_ROUTES:
+        # Widen the most specific routes first. Prefix lengths of the two families are compared as fractions.
+        longest = max(each.prefixlen / each.max_prefixlen for each in kept)
+        kept = _outermost(each.supernet() if each.prefixlen / each.max_prefixlen == longest else each for each in kept)
+    return [str(route) for route in kept]
+
+
+def nodes_by_route(nodes: Iterable[Node]) -> dict[Subnet, list[str]]:
+    """Returns the host names of the nodes that report each route. Invalid entries are ignored."""
+    reported: dict[str, list[str]] = {}
+    for node in nodes:
+        for text in node.description.routes[: defaults.NODE_ROUTES]:
+            reported.setdefault(text, []).append(node.description.hostname or node.id)
+    routes = {}
+    for text, names in reported.items():
+        with suppress(ValueError):
+            if _is_relevant(route := ipaddress.ip_network(text)):
+                routes[route] = names
+    return routes

@@ -1,0 +1,80 @@
+"""Automatic subnets avoid the routes of all nodes, and the doctor names overlaps that arise later."""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+from typing import cast
+
+import pytest
+
+from orch_cli.doctor.subnets import subnet_clashes
+from orch_manager.allocator.addresses import NoAddress
+from orch_manager.allocator.planning import additional_pool, automatic_subnet
+from orch_manager.store.tables import Reader, State
+from orch_manager.store.transaction import Overlay
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster, Network, Node, NodeDescription
+from orch_proto.routes import summarize
+
+
+def cluster_with(pool: str, *routes: str) -> Reader:
+    """Returns a cluster with one node per route."""
+    reader, cluster = Overlay(State()), Cluster(id="cluster")
+    cluster.spec.network.address_pools.append(pool)
+    reader.set(Cluster, cluster.id, cluster)
+    for number, route in enumerate(routes, 1):
+        reader.set(Node, f"n{number}", Node(id=f"n{number}", description=NodeDescription(routes=[route])))
+    return cast("Reader", reader)
+
+
+@pytest.mark.parametrize(
+    ("pool", "routes", "expected"),
+    [
+        ("10.0.0.0/8", ["10.0.0.0/16", "10.1.0.7/32"], "10.1.1.0/24"),
+        ("10.0.0.0/8", ["10.0.0.0/8", "172.16.0.0/16"], "172.17.0.0/24"),
+        ("10.0.0.0/8", ["0.0.0.0/1", "nonsense", "fd00::/48"], "10.0.0.0/24"),
+        ("fd00::/48", ["fd00::/56", "fc00::/7", "10.0.0.0/8"], "fd00:0:0:100::/64"),
+    ],
+)
+def test_subnets_avoid_routes(pool: str, routes: list[str], expected: str) -> None:
+    """The first subnet that no node has a route to is chosen, from a fallback pool if the default one is covered."""
+    assert str(automatic_subnet(cluster_with(pool, *routes), ip_network(pool).version, [])) == expected
+
+
+def test_a_covered_pool_names_the_route() -> None:
+    """A pool that the user chose has no fallback. The error says which route on which node is in the way."""
+    with pytest.raises(NoAddress, match=r"10.0.0.0/8 on node n1"):
+        automatic_subnet(cluster_with("10.9.0.0/16", "10.0.0.0/8"), 4, [])
+
+
+def test_growth_takes_what_is_left() -> None:
+    """An added subnet avoids routes too, and is smaller if no large block is free."""
+    network = Network()
+    network.ipam.pools.add(subnet="10.8.0.0/24")
+    pool = additional_pool(cluster_with("10.9.0.0/23", "10.9.0.0/24"), network)
+    assert pool is not None
+    assert pool.subnet == "10.9.1.0/24"
+    assert additional_pool(cluster_with("10.9.0.0/23", "10.9.0.0/23"), network) is None
+
+
+def test_many_routes_are_summarized() -> None:
+    """A large routing table is reported in bounded size, and every route stays covered."""
+    routes = [ip_network((0x0A000000 + 512 * number, 24)) for number in range(defaults.NODE_ROUTES + 9)]
+    summary = [ip_network(text) for text in summarize(routes)]
+    assert len(summary) <= defaults.NODE_ROUTES
+    assert all(any(route.network_address in each for each in summary) for route in routes)
+
+
+def test_the_doctor_names_clashes() -> None:
+    """A finding names the network, subnet, route and nodes. A macvlan network is meant to overlap."""
+    nodes = cluster_with("10.0.0.0/8", "10.0.0.0/16", "10.1.0.0/16", "fd00::/48").all(Node)
+    network = Network()
+    network.spec.annotations.name = "front"
+    for subnet in ("10.0.3.0/24", "fd00::/64"):
+        network.ipam.pools.add(subnet=subnet)
+    assert [(each.nodes, each.what) for each in subnet_clashes([network], nodes)] == [
+        (("n1",), "subnet 10.0.3.0/24 of network front overlaps the route to 10.0.0.0/16"),
+        (("n3",), "subnet fd00::/64 of network front overlaps the route to fd00::/48"),
+    ]
+    network.spec.driver = "macvlan"
+    assert not subnet_clashes([network], nodes)
