@@ -7,6 +7,9 @@
 #
 # An upgrade restarts the node daemon; containers go on running.
 set -euo pipefail
+# Every user must be able to run the programs, whatever the administrator's umask.
+umask 022
+export PATH="$PATH:/usr/sbin:/sbin"
 cd "$(dirname "$0")/.."
 
 start=yes
@@ -43,6 +46,8 @@ sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements-dev.lock >"$constraints"
 "$venv/bin/python" -m pip install "${quiet[@]}" --upgrade --constraint "$constraints" .
 
 cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
+# Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.
+chmod -R go+rX "$stage/opt/orch"
 install -m 644 deploy/orchd.service "$stage/etc/systemd/system/orchd.service"
 ln -sf /opt/orch/venv/bin/orch "$stage/usr/local/bin/orch"
 
@@ -52,9 +57,21 @@ if [ -z "$stage" ]; then
   if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 fi
 if [ -n "$start" ]; then
-  systemctl enable orchd.service
-  systemctl restart orchd.service
-  echo 'orchd runs. Make this host the first manager of a cluster with: orch cluster init'
+  systemctl enable --quiet orchd.service
+  # Returns when the daemon answers.
+  systemctl restart orchd.service || fail "orchd did not start: see journalctl -u orchd"
+  if "$venv/bin/orch" --host unix:///run/orch/manager.sock node info | grep '^Cluster:' >/dev/null; then
+    echo 'orch is upgraded and its containers kept running. Check the cluster on a manager with: orch node ls'
+  else
+    echo 'orchd is running. Create a cluster with: orch cluster init'
+    echo 'To join one instead, run the command that a manager prints for: orch cluster token worker'
+  fi
+elif [ -n "$stage" ]; then
+  echo "orch is installed in $stage/opt/orch"
+elif [ ! -d /run/systemd/system ]; then
+  echo 'orch is installed. Let your init system start or restart /opt/orch/venv/bin/orchd'
+elif systemctl is-active --quiet orchd.service; then
+  echo 'orch is upgraded, but the old daemon is still running. Restart it with: systemctl restart orchd'
 else
-  echo "orch is installed in ${stage}/opt/orch; start its daemon with: systemctl enable --now orchd"
+  echo 'orch is installed. Start its daemon with: systemctl enable --now orchd'
 fi

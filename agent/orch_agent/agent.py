@@ -37,6 +37,7 @@ from orch_agent.metrics import NodeCollector, serve_metrics
 from orch_agent.mount_points import MountPoints
 from orch_agent.network_sync import NetworkSync
 from orch_agent.node_shutdown import NodeShutdown
+from orch_agent.node_health import NodeHealth
 from orch_agent.node_state import Membership
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.peer_watch import PeerWatch
@@ -150,6 +151,7 @@ class Agent:
             on_connected=self._network_connected,
         )
         self._runtime = Runtime(self._runtime_link)
+        self._health = NodeHealth(self._runtime_link, self._network_link, places.state_dir, places.run_dir)
         # Without root the node is behind a translator of addresses, which carries no overlay.
         is_rootless = places.slirp_socket is not None
         data_path = "" if is_rootless else membership.data_path_address
@@ -190,7 +192,12 @@ class Agent:
             managers=self._managers,
             dial=dial,
             describe=lambda: describe_node(
-                hostname, data_path, places.policies, self._data_path.here.key, places.generic_resources
+                hostname,
+                data_path,
+                places.policies,
+                self._data_path.here.key,
+                places.generic_resources,
+                problems=self._health.problems,
             ),
             reporter=self._reporter,
             handler=self,
@@ -276,6 +283,7 @@ class Agent:
                     stop_metrics = serve_metrics(self._collector(), self._metrics_address)
                 group.create_task(self._runtime_link.run())
                 group.create_task(self._network_link.run())
+                group.create_task(self._health.run(self._session.describe_again))
                 group.create_task(self._network.run())
                 group.create_task(self._network.follow_interfaces())
                 group.create_task(self._network.reconcile())

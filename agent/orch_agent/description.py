@@ -52,6 +52,8 @@ def describe_node(
     policies: Iterable[str] = (),
     data_path_key: bytes = b"",
     generic_resources: Iterable[types.GenericResource] = (),
+    *,
+    problems: Iterable[str] = (),
 ) -> objects.NodeDescription:
     """The node's description as it is now.
 
@@ -61,6 +63,7 @@ def describe_node(
         policies: what it allows (`orch_proto.privileges`).
         data_path_key: its public key for that traffic; empty when it cannot encrypt.
         generic_resources: what it offers besides CPU and memory.
+        problems: why it cannot start tasks now.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(
@@ -78,6 +81,7 @@ def describe_node(
             storage_driver="overlay",
         ),
         data_path_address=data_path_address,
+        problems=problems,
         policies=sorted(policies),
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import socket
 import subprocess
 import time
 from dataclasses import dataclass, replace
@@ -118,20 +119,24 @@ class Member:
         """Where the host's command line reaches the manager."""
         return self._places.manager_socket
 
+    @property
+    def is_manager_starting(self) -> bool:
+        """Whether the node has a manager that does not accept connections yet, and is neither locked nor failed."""
+        if self.manager is None or self.manager.why_not_running:
+            return False
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+            return probe.connect_ex(str(self.manager_socket)) != 0
+
     # ---- life --------------------------------------------------------------------------------------
 
     async def start(self, beginning: Beginning) -> None:
-        """Starts everything; returns before any of it is connected.
-
-        Raises:
-            RuntimeFailure: the keeper could not be started.
-        """
+        """Starts everything; returns before any of it is connected."""
         for folder in (self._places.runtime_root, self._places.network_root):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self.is_manager:
             # First, as it takes longest; the agent tries until it is there.
             self._start_manager(beginning)
-        await asyncio.to_thread(self._ensure_keeper)
+        await self._start_keeper()
         self._lives = [
             self._group.create_task(self._watch_keeper(), name="keeper-watch"),
             self._group.create_task(self.agent.run(), name="agent"),
@@ -283,7 +288,11 @@ class Member:
             if keeper_runs(str(self._places.runtime_root)):
                 continue
             log.error("keeper.died", why="nobody knows", then="containers run on; it is started again")
-            try:
-                await asyncio.to_thread(self._ensure_keeper)
-            except (RuntimeFailure, OSError, subprocess.SubprocessError) as error:
-                log.warning("keeper.not_started", why=str(error))
+            await self._start_keeper()
+
+    async def _start_keeper(self) -> None:
+        """A failure does not end the daemon: its manager keeps serving, and the node reports itself unhealthy."""
+        try:
+            await asyncio.to_thread(self._ensure_keeper)
+        except (RuntimeFailure, OSError, subprocess.SubprocessError) as error:
+            log.warning("keeper.not_started", why=str(error))

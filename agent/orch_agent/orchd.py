@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from orch_agent import certificates
+from orch_agent import certificates, systemd_notify
 from orch_agent.agent import Places
 from orch_agent.bootstrap import founding_objects
 from orch_agent.daemon_api import DaemonService
@@ -28,7 +28,7 @@ from orch_agent.data_path import own_address_of, refuse_port
 from orch_agent.founding_trust import found_trust
 from orch_agent.image_collection import WaterMarks
 from orch_agent.manager_child import Beginning
-from orch_agent.member import Member, NodeOptions
+from orch_agent.member import READY_POLL_S, READY_WAIT_S, Member, NodeOptions
 from orch_agent.node_addresses import AddressRequest, NodeAddresses, node_addresses
 from orch_agent.node_shutdown import is_host_shutting_down
 from orch_agent.node_state import Membership, NodeStateFile, new_id
@@ -123,6 +123,7 @@ class Orchd:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_signal_handler(signal.SIGPWR, self._power_down)
+        systemd_notify.feed_watchdog()
         server = servers.new_server(interceptors=[Authorization()])
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=SOCKET_GROUP)
@@ -135,6 +136,8 @@ class Orchd:
                     await self._enter(
                         membership, Beginning(bootstrap=self._bootstrap if self._bootstrap.exists() else None)
                     )
+                await self._until_manager_listens()
+                systemd_notify.notify("READY=1")
                 await self._stopping.wait()
                 if self._member is not None:
                     await self._stop(self._member)
@@ -318,6 +321,13 @@ class Orchd:
             await member.shut_down()
         else:
             await member.stop()
+    async def _until_manager_listens(self) -> None:
+        """Waits for this node's manager, but not for a quorum: the other managers may be started after this one."""
+        deadline = time.monotonic() + READY_WAIT_S
+        while not self._stopping.is_set() and time.monotonic() < deadline:
+            if self._member is None or not self._member.is_manager_starting:
+                return
+            await asyncio.sleep(READY_POLL_S)
 
     def _join_command(self, token: str, membership: Membership) -> str:
         """What brings another node into the cluster; empty where nothing can."""
@@ -502,6 +512,7 @@ def main() -> None:
         # A process of its own kind: it has to be small and single-threaded, and to outlive nothing.
         command = outside.command(options.state_dir, options.run_dir, sys.argv[1:])
         os.execv(command[0], command)  # noqa: S606 -- ourselves
+    systemd_notify.take_environment()
     for folder in (options.state_dir, options.run_dir):
         folder.mkdir(mode=0o711 if folder == options.run_dir else 0o700, parents=True, exist_ok=True)
     if options.slirp_socket is None:

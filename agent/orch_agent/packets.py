@@ -48,6 +48,10 @@ class PacketLink:
     ) -> None:
         self.name = name
         self.path = path
+        #: Counts the answers received.
+        self.answers = 0
+        #: Counts the connections that ended.
+        self.losses = 0
         self._on_event = on_event
         self._on_connected = on_connected
         self._socket: socket.socket | None = None
@@ -174,6 +178,7 @@ class PacketLink:
             loop.remove_writer(self._socket.fileno())
             self._socket.close()
             self._socket = None
+            self.losses += 1
         self._unsent.clear()
         for future in self._in_flight.values():
             if not future.done():
@@ -231,6 +236,7 @@ class PacketLink:
             if self._on_event is not None:
                 self._on_event(message)
             return
+        self.answers += 1
         future = self._in_flight.get(message.get("seq", 0))
         if future is None or future.done():
             return  # the asker has given up

@@ -12,13 +12,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import gc
-import json
 import os
 import resource
 import signal
 import socket
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -30,6 +28,7 @@ from orch_network.engine import Engine, Places
 from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
 from orch_network.firewall_watch import FirewallWatch
 from orch_network.keeper_store import KeeperStore
+from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
 from orch_network.operations import make_operations
 from orch_network.reconcile import Patrol, Repair, reconcile, remove_everything, repair_node_tables, restore
@@ -139,7 +138,7 @@ class Netd:
 
     def _on_keeper_gone(self, _events: int) -> None:
         """The keeper, which says nothing after its greeting, has died; the next one starts another of us."""
-        self.log("keeper_gone")
+        self.log("keeper_gone", WARNING)
         self.loop.stop()
 
     def _shutdown(self, remove: bool) -> None:  # noqa: FBT001 - the one argument of a callback
@@ -151,22 +150,19 @@ class Netd:
             self._log_repair(repair)
 
     def _log_repair(self, repair: Repair) -> None:
-        self.log("repaired", kind=repair.kind, detail=repair.detail)
+        self.log("repaired", WARNING, kind=repair.kind, detail=repair.detail)
 
     def _on_bad_file(self, path: str, failure: Exception) -> None:
         self._counters.failed("bad_file")
-        self.log("bad_file", path=path, why=failure)
+        self.log("bad_file", ERROR, path=path, why=failure)
 
     def _on_error(self, failure: Exception) -> None:
         self._counters.failed("internal")
-        self.log("error", why=f"{type(failure).__name__}: {failure}", where=_innermost(failure))
+        self.log("error", ERROR, why=f"{type(failure).__name__}: {failure}", where=_innermost(failure))
 
-    def log(self, event: str, **values: object) -> None:
-        """One structured line on stderr; a full pipe loses it rather than stopping us."""
-        record = {"time": round(time.time(), 3), "event": event, "node": self._options.node}
-        line = json.dumps(record | {key: str(value) for key, value in values.items()})
-        with contextlib.suppress(OSError):
-            os.write(2, f"{line}\n".encode())
+    def log(self, event: str, priority: int = INFO, **values: object) -> None:
+        """Log an event of this node."""
+        write_event(priority, event, node=self._options.node, **values)
 
 
 def take_locks(root: str) -> tuple[int, socket.socket]:

@@ -156,6 +156,10 @@ def _node_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[s
         fields.done()
         return Answer({"holders": [_try_port(engine, key) for key in keys]})
 
+    def ping(message: dict[str, Any]) -> Answer:
+        Fields(message, "ping").done()
+        return _DONE
+
     def get_stats(message: dict[str, Any]) -> Answer:
         Fields(message, "stats").done()
         return Answer(stats(engine))
@@ -187,6 +191,7 @@ def _node_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[s
         protocol.OP_KEY: get_key,
         protocol.OP_KEYS_SET: keys_set,
         protocol.OP_STATUS: get_status,
+        protocol.OP_PING: ping,
         protocol.OP_STATS: get_stats,
         protocol.OP_RECONCILE: run_reconcile,
         protocol.OP_SHUTDOWN: run_shutdown,

@@ -16,6 +16,7 @@ from typing import Any
 from orch_runtime.client import RuntimeClient
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import Unavailable
+from orch_runtime.log import log_location, logs_to_journal
 
 SOCKET_NAME = "runtime.sock"
 DEFAULT_POOL_SIZE = 4
@@ -76,7 +77,7 @@ def _daemonise(argv: list[str], log_path: str) -> None:
         if os.fork():
             os._exit(0)
         os.chdir("/")
-        log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        log = 2 if logs_to_journal() else os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         null = os.open("/dev/null", os.O_RDONLY)
         os.dup2(null, 0)
         os.dup2(log, 1)
@@ -95,7 +96,7 @@ def _renew_supervisor(root: str, deadline: float) -> None:
     os.kill(int(old["pid"]), signal.SIGTERM)
     while (new := _version(root)) is None or new["pid"] == old["pid"]:
         if time.monotonic() > deadline:
-            raise Unavailable(f"the runtime was to start anew, with newer code, and did not: see {root}/keeper.log")
+            raise Unavailable(f"the runtime was to start anew, with newer code, and did not: see {log_location(root)}")
         time.sleep(0.005)
 
 
@@ -121,7 +122,7 @@ def ensure_keeper(
     A supervisor that runs older code than this is replaced by one that takes over its containers.
 
     Raises:
-        Unavailable: it does not answer in time; ROOT/keeper.log says why.
+        Unavailable: it does not answer in time; its log says why.
     """
     deadline = time.monotonic() + timeout_s
     if keeper_runs(root) and answers(root):
@@ -136,7 +137,7 @@ def ensure_keeper(
     while not (keeper_runs(root) and answers(root)):
         if time.monotonic() > deadline:
             raise Unavailable(
-                f"the runtime did not answer within {timeout_s:g} s of starting its keeper: see {log_path}"
+                f"the runtime did not answer within {timeout_s:g} s of starting its keeper: see {log_location(root)}"
             )
         time.sleep(0.005)
 

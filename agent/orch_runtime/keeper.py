@@ -24,6 +24,7 @@ import time
 
 from orch_runtime import fdstore
 from orch_runtime.kernel import mounts, process
+from orch_runtime.log import ERROR, INFO, WARNING, log
 
 SUPERVISOR = "supervisor"
 JOURNAL = "exits.journal"
@@ -212,7 +213,7 @@ class Keeper:
                 # The kernel keeps it until there is room.
                 self.is_full = True
                 if not was_full:
-                    say(f"exits wait to be journaled: {self.journal_path}: {error.strerror}; make room there")
+                    say(f"exits wait to be journaled: {self.journal_path}: {error.strerror}; make room there", ERROR)
                 break
             os.waitpid(ended.si_pid, 0)
             journaled = True
@@ -233,7 +234,7 @@ class Keeper:
         if os.fstat(self.journal).st_size > JOURNAL_MAX_BYTES:
             with open(self.journal_path, "rb") as file:
                 self._renew_journal(file.read()[JOURNAL_MAX_BYTES // 2 :].partition(b"\n")[2])
-            say("exit journal was not consumed and has been halved: exit codes may be lost")
+            say("exit journal was not consumed and has been halved: exit codes may be lost", ERROR)
 
     def _renew_journal(self, content: bytes) -> None:
         """Begin a new file (a new inode tells the reader so) with the given content, if there is room for one."""
@@ -260,7 +261,7 @@ class Keeper:
             ward.delay_s = 0.0
         ward.start_at = now + ward.delay_s
         then = f"starting it again in {ward.delay_s:.2f} s" if ward.wanted else "it is not wanted now"
-        say(f"ward {ward.name} ended (status {status}); {then}")
+        say(f"ward {ward.name} ended (status {status}); {then}", INFO if status in (0, signal.SIGTERM) else ERROR)
         ward.delay_s = min(max(ward.delay_s * 2, BACKOFF_FIRST_S), BACKOFF_LAST_S)
 
     def _stop_wards(self) -> None:
@@ -341,10 +342,9 @@ class Complaints(io.TextIOBase):
         return len(text)
 
 
-def say(text: str) -> None:
+def say(text: str, priority: int = WARNING) -> None:
     """Write a line to the keeper's log."""
-    sys.stderr.write(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} keeper: {text}\n")
-    sys.stderr.flush()
+    log(priority, f"keeper: {text}")
 
 
 def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[Ward]]:
@@ -380,7 +380,7 @@ def main(arguments: list[str]) -> int:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        say(f"already running for {root}")
+        say(f"already running for {root}", INFO)
         return 0
     os.ftruncate(lock, 0)
     os.write(lock, f"{os.getpid()}\n".encode())
@@ -389,6 +389,7 @@ def main(arguments: list[str]) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     argv = [sys.executable, "-I", "-m", "orch_runtime.supervisor.main", *supervisor]
     keeper = Keeper(root, [Ward(SUPERVISOR, argv), *extra])
+    say("started", INFO)
     keeper.run()
     return 0
 

@@ -101,7 +101,7 @@ def node_takes_tasks(node: Node) -> str:
         return "drained"
     if node.description.stop_reason:
         return "shutting down"
-    return ""
+    return ", ".join(node.description.problems)
 
 
 def without_placement(spec: TaskSpec) -> bytes:

@@ -309,6 +309,23 @@ REPLACEMENTS_KEPT: Final = _integer(
 STATUS_BATCH_ITEMS: Final = _integer(_G, "task statuses in one batch", 10_000, "count", "limit", "Swarm's")
 ASSIGNMENT_BATCH_CHANGES: Final = _integer(_G, "changes in one assignment message", 100, "count", "limit", "Swarm's")
 DESCRIPTION_REFRESH_MS: Final = _integer(_G, "node description refresh", 20_000, "ms", "default", "Swarm's")
+NODE_CHECK_INTERVAL_MS: Final = _integer(_G, "node health check interval", 2_000, "ms", "default", "cheap when idle")
+NODE_PROCESS_SILENT_CHECKS: Final = _integer(
+    _G, "unanswered checks that make a node unhealthy", 5, "count", "limit", "longer than a helper process's restart"
+)
+NODE_PROCESS_CRASHES: Final = _integer(
+    _G, "checks with a crash that make a node unhealthy", 5, "count", "limit", "a single crash harms no task"
+)
+NODE_PROCESS_STABLE_MS: Final = _integer(
+    _G, "time after which crashes are forgotten", 15_000, "ms", "default", "three times the longest restart delay"
+)
+NODE_FREE_STATE_BYTES: Final = _integer(
+    _G, "free space needed in the state directory", 64 << 20, "bytes", "limit", "a manager can still record the problem"
+)
+NODE_FREE_RUN_BYTES: Final = _integer(
+    _G, "free space needed in the run directory", 1 << 20, "bytes", "limit", "the records and secrets of a task"
+)
+NODE_FREE_INODES: Final = _integer(_G, "free inodes needed", 100, "count", "limit", "the files of a few tasks")
 RPC_TIMEOUT_MS: Final = _integer(
     _G, "unary call", 10_000, "ms", "default", "longer than a slow disk's sync, shorter than patience"
 )

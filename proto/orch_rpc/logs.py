@@ -8,12 +8,14 @@ Info tells the story of the cluster, debug the story of a task. Never a secret, 
 from __future__ import annotations
 
 import logging
+import os
 import re
 import sys
 import time
 from typing import Final, TextIO
 
 ROOT: Final = "orch"
+_SYSLOG_PRIORITIES: Final = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3}
 _NEEDS_QUOTES: Final = re.compile(r'[ "=\\]')
 
 
@@ -34,6 +36,20 @@ class _LineFormatter(logging.Formatter):
         if record.exc_info:
             line = f"{line}\n{self.formatException(record.exc_info)}"
         return line
+
+
+class _JournalFormatter(logging.Formatter):
+    """Starts every line with its syslog priority (``sd-daemon(3)``). The journal adds the time."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        priority = _SYSLOG_PRIORITIES.get(record.levelno, _SYSLOG_PRIORITIES[logging.ERROR])
+        text = f"{record.name.removeprefix(f'{ROOT}.')} {super().format(record)}"
+        return "\n".join(f"<{priority}>{line}" for line in text.splitlines())
+
+
+def _stderr_is_journal() -> bool:
+    status = os.fstat(2)
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
 class Log:
@@ -91,7 +107,7 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
         stream: where to.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(_LineFormatter())
+    handler.setFormatter(_JournalFormatter() if stream is None and _stderr_is_journal() else _LineFormatter())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)

@@ -11,19 +11,18 @@ from __future__ import annotations
 
 import errno
 import gc
-import json
 import os
 import resource
 import signal
 import socket
 import sys
-import time
 from collections.abc import Sequence
 from typing import Final
 
 from orch_network.errors import NetworkFailure
 from orch_network.keeper_store import KeeperStore
 from orch_network.kernel.inotify import watch_folder
+from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
 from orch_network.proxy.header import header
 from orch_network.proxy.relay import Connection, Pipes
@@ -105,13 +104,15 @@ class Proxy:
         except OSError as failure:
             # An address that this node does not have is another node's.
             if port.name not in self._failing and failure.errno != errno.EADDRNOTAVAIL:
-                log("port_not_opened", port=port.published, address=port.host_ip or "any", why=failure)
+                write_event(
+                    ERROR, "proxy.port_not_opened", port=port.published, address=port.host_ip or "any", why=failure
+                )
             self._failing.add(port.name)
             return
         self._failing.discard(port.name)
         self._keeper.put(port.name, sock.fileno())
         self._listen(port, sock)
-        log("port_opened", port=port.published, address=port.host_ip or "any")
+        write_event(INFO, "proxy.port_opened", port=port.published, address=port.host_ip or "any")
 
     def _listen(self, port: ProxiedPort, sock: socket.socket) -> None:
         sock.setblocking(False)  # noqa: FBT003 -- the standard library's signature
@@ -148,7 +149,7 @@ class Proxy:
         self._is_full = True
         for listener in self._listeners.values():
             self._loop.forget(listener.socket.fileno())
-        log("full", connections=len(self._connections))
+        write_event(WARNING, "proxy.full", connections=len(self._connections))
 
     def _connection_ended(self, connection: Connection) -> None:
         self._connections.discard(connection)
@@ -176,20 +177,14 @@ def listening_socket(host_ip: str, port: int) -> socket.socket:
         return socket.create_server(("", port), backlog=_BACKLOG)  # a host without IPv6
 
 
-def log(event: str, **values: object) -> None:
-    """One structured line on stderr, which is the keeper's log."""
-    record = {"time": round(time.time(), 3), "event": f"proxy.{event}"}
-    os.write(2, f"{json.dumps(record | {key: str(value) for key, value in values.items()})}\n".encode())
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the process; returns its exit code."""
     (folder,) = sys.argv[1:] if arguments is None else arguments
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     os.makedirs(folder, mode=0o700, exist_ok=True)
-    loop = Loop(lambda failure: log("error", why=f"{type(failure).__name__}: {failure}"))
-    keeper = KeeperStore.from_environment(lambda failure: log("keeper_lost", why=failure))
+    loop = Loop(lambda failure: write_event(ERROR, "proxy.error", why=f"{type(failure).__name__}: {failure}"))
+    keeper = KeeperStore.from_environment(lambda failure: write_event(WARNING, "proxy.keeper_lost", why=failure))
     proxy = Proxy(folder, keeper, loop)
     changes = watch_folder(folder)
 
@@ -208,7 +203,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         loop.run()
     except NetworkFailure as failure:
-        log("ended", why=failure)
+        write_event(ERROR, "proxy.ended", why=failure)
         return 1
     return 0
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 
 from orch_runtime.cgroups.interface import CgroupBackend
 from orch_runtime.errors import KernelError, Refused
 from orch_runtime.kernel.user_namespace import in_user_namespace
+from orch_runtime.log import WARNING, log
 
 
 def read_cgroup_mounts() -> tuple[dict[str, str], str]:
@@ -42,7 +42,7 @@ def open_backend(parent: str) -> CgroupBackend:
             raise
         from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- see open_hierarchy
 
-        sys.stderr.write(f"supervisor: containers have no control groups, and no limits: {error}\n")
+        log(WARNING, f"supervisor: containers have no control groups, and no limits: {error}")
         return NoCgroups()
 
 

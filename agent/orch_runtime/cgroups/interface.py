@@ -186,3 +186,14 @@ class CgroupBackend(ABC):
     @abstractmethod
     def remove_parent(self) -> bool:
         """Remove the (empty) parent; False if something is left in it."""
+
+
+def swap_warnings(limits: LimitsPlan) -> list[str]:
+    """Return the warnings for a swap limit that the kernel cannot enforce.
+
+    Every memory limit implies a limit of memory plus swap of twice its size. Nobody asked for that one.
+    """
+    wanted = limits["memory_swap_bytes"]
+    if wanted < 0 or wanted == 2 * limits["memory_bytes"]:
+        return []
+    return ["swap limit not set: this kernel does not account swap"]

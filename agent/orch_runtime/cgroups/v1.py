@@ -13,6 +13,7 @@ from orch_runtime.cgroups.interface import (
     read_number,
     read_table,
     remove_tree,
+    swap_warnings,
     write_file,
 )
 from orch_runtime.errors import KernelError
@@ -103,7 +104,7 @@ class CgroupV1(CgroupBackend):
                 if os.path.exists(f"{folder}/memory.memsw.limit_in_bytes"):
                     steps.append(("memory.memsw.limit_in_bytes", limits["memory_swap_bytes"]))
                 else:
-                    warnings.append("swap limit not set: this kernel does not account swap")
+                    warnings += swap_warnings(limits)
             # Memory must never exceed memory plus swap: when growing, the second has to go first.
             if len(steps) == 2 and (
                 steps[1][1] < 0 or 0 < read_number(f"{folder}/memory.memsw.limit_in_bytes") < steps[0][1]

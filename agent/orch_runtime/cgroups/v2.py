@@ -12,6 +12,7 @@ from orch_runtime.cgroups.interface import (
     read_number,
     read_table,
     remove_tree,
+    swap_warnings,
     write_file,
 )
 from orch_runtime.errors import KernelError
@@ -128,6 +129,8 @@ class CgroupV2(CgroupBackend):
         for controller, file, value in writes:
             if controller in self.controllers and os.path.exists(f"{folder}/{file}"):
                 write_file(f"{folder}/{file}", value)
+            elif file == "memory.swap.max":
+                warnings += swap_warnings(limits)
             else:
                 warnings.append(f"{file} not set: the {controller} controller is not delegated to {self._parent}")
         warnings += self._set_devices(folder, limits.get("devices", []))

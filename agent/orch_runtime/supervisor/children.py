@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import sys
 import time
 
 from orch_runtime.child import container as container_child
@@ -18,6 +17,7 @@ from orch_runtime.fdstore import received
 from orch_runtime.keeper import start_time
 from orch_runtime.kernel import process
 from orch_runtime.kernel.buffers import enlarge_buffers
+from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.demand import Demand
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
@@ -177,7 +177,7 @@ class ChildPool:
             self._idle.remove(child)
             self._failures += 1
             message = child.failure[1] if child.failure else "it was killed"
-            sys.stderr.write(f"supervisor: a pooled child ended: {message}\n")
+            log(WARNING, f"supervisor: a pooled child ended: {message}")
             if self._failures >= _FAILURES_BEFORE_PAUSE:
                 # Something about this host is wrong; say it with the next request instead of forking in circles.
                 self._paused_until = time.monotonic() + PAUSE_S
@@ -272,7 +272,7 @@ class ChildPool:
         try:
             self._cgroups.kill(child.cgroup)
         except Exception as error:
-            sys.stderr.write(f"supervisor: killing group {child.cgroup}: {error}\n")
+            log(WARNING, f"supervisor: killing group {child.cgroup}: {error}")
         self.remove_group(child.cgroup)
 
     def remove_group(self, cgroup: str, attempt: int = 0) -> None:
@@ -280,7 +280,7 @@ class ChildPool:
         if self._cgroups.remove(cgroup):
             return
         if attempt == 12:
-            sys.stderr.write(f"supervisor: group {cgroup} cannot be removed; the next start sweeps it\n")
+            log(WARNING, f"supervisor: group {cgroup} cannot be removed; the next start sweeps it")
             return
         self._loop.later(0.002 * (1 << min(attempt, 9)), lambda: self.remove_group(cgroup, attempt + 1))
 

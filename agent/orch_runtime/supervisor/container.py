@@ -10,10 +10,10 @@ from __future__ import annotations
 import errno
 import json
 import shutil
-import sys
 
 from orch_runtime import names
 from orch_runtime.errors import KernelError
+from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 from orch_runtime.supervisor.files import replace_file
 
@@ -216,7 +216,7 @@ def load_container(container_id: str, directory: str) -> Container | None:
         pass
     if state.get("version", 0) > STATE_VERSION:
         what = f"container {container_id} was made by a newer version ({state['version']}) than this ({STATE_VERSION})"
-        sys.stderr.write(f"supervisor: {what}: what is not known here is left out\n")
+        log(WARNING, f"supervisor: {what}: what is not known here is left out")
     container = Container(container_id, directory)
     for key in _PERSISTENT:
         if key in state:  # what an older version did not write stays as it begins

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-
 from orch_runtime.errors import RuntimeFailure
+from orch_runtime.log import ERROR, log
 
 RETRY_S = 0.5
 
@@ -12,5 +11,4 @@ RETRY_S = 0.5
 def log_failure(text: str, error: BaseException) -> None:
     """Write a failure to the keeper's log."""
     kind = "" if isinstance(error, RuntimeFailure) else f"{type(error).__name__}: "
-    sys.stderr.write(f"supervisor: {text}: {kind}{error}\n")
-    sys.stderr.flush()
+    log(ERROR, f"supervisor: {text}: {kind}{error}")

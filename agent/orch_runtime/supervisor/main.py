@@ -13,6 +13,7 @@ from orch_runtime import fdstore
 from orch_runtime.cgroups import open_backend
 from orch_runtime.keeper import Complaints
 from orch_runtime.kernel import process
+from orch_runtime.log import INFO, log
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.engine import Engine
 from orch_runtime.supervisor.estate import inherit, leave_estate
@@ -97,6 +98,7 @@ def main(arguments: list[str]) -> int:
     gc.collect()
     gc.disable()
     gc.freeze()
+    log(INFO, "supervisor: started")
     loop.run()
     return 0
 

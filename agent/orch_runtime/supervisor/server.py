@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import os
 import socket
-import sys
 
 from orch_runtime import names
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure
 from orch_runtime.fdstore import received
 from orch_runtime.kernel.buffers import enlarge_buffers
+from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor import loop as events
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 
@@ -130,7 +130,7 @@ class Server:
             self.loop.later(RETRY_S, lambda: self.loop.watch(self._listener.fileno(), self._accept))
             return
         if len(self.connections) >= MAX_CONNECTIONS:
-            sys.stderr.write(f"supervisor: refused a connection: there are {MAX_CONNECTIONS}\n")
+            log(WARNING, f"supervisor: refused a connection: there are {MAX_CONNECTIONS}")
             sock.close()
             return
         self.connections.add(Connection(self, sock))
@@ -155,7 +155,7 @@ class Server:
             content = {**error.details(), "kind": error.kind, "message": str(error)}
         else:
             log_failure("request failed", error)
-            content = {"kind": "internal", "message": f"{type(error).__name__}: {error} (see keeper.log)"}
+            content = {"kind": "internal", "message": f"{type(error).__name__}: {error} (see the supervisor's log)"}
         connection.send({"seq": seq, "error": content})
 
     def publish(self, event: dict[str, object]) -> None:

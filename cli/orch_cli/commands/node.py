@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, UsageError
@@ -29,6 +30,7 @@ NODES: Final = Listing(
         ("Self", "SELF"),
         ("TLSStatus", "TLS STATUS"),
         ("PlainID", "ID"),
+        ("Problems", "PROBLEMS"),
         ("Address", "ADDRESS"),
         ("CPUs", "CPUS"),
         ("Memory", "MEMORY"),
@@ -55,7 +57,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         with calling("ask for the state of the cluster"):
             info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
     rows = [node_row(node, info.node_id) for node in nodes if isinstance(node, Node)]
-    print_listing(NODES, sorted(rows, key=lambda row: natural_key(row["Hostname"])), arguments)
+    listing = NODES
+    if any(row["Problems"] for row in rows):
+        listing = replace(NODES, columns=(*NODES.columns, ("Problems", "PROBLEMS")))
+    print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Hostname"])), arguments)
     return EXIT_OK
 
 
@@ -71,12 +76,16 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
         reach = Reachability.Name(node.manager.reachability).removeprefix("REACHABILITY_").capitalize()
         manager = "Leader" if node.manager.leader else reach
     availability = NodeAvailability.Name(node.spec.availability).removeprefix("NODE_AVAILABILITY_").capitalize()
+    problems = node.description.problems if node.status.state == NodeState.NODE_STATE_READY else ()
     return {
         "ID": f"{node.id} *" if node.id == own_id else node.id,
         "PlainID": node.id,
         "Self": "true" if node.id == own_id else "false",
         "Hostname": node.description.hostname,
-        "Status": NodeState.Name(node.status.state).removeprefix("NODE_STATE_").capitalize(),
+        "Status": "Unhealthy"
+        if problems
+        else NodeState.Name(node.status.state).removeprefix("NODE_STATE_").capitalize(),
+        "Problems": ", ".join(problems),
         "Availability": "Active" if availability == "Unspecified" else availability,
         "ManagerStatus": manager,
         "EngineVersion": node.description.engine.version,

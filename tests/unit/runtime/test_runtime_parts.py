@@ -89,6 +89,15 @@ def test_v2_limits(tmp_path: Path) -> None:
     assert (group / "cgroup.kill").read_text() == "1"
 
 
+@pytest.mark.parametrize(("swap_bytes", "warns"), [(200, False), (-1, False), (150, True)])
+def test_v2_without_swap_accounting(tmp_path: Path, swap_bytes: int, *, warns: bool) -> None:
+    """Without swap accounting, only a task that asked for a swap limit gets a warning."""
+    backend = _fake_v2(tmp_path)
+    (tmp_path / "orch/n/c/memory.swap.max").unlink()
+    warnings = backend.set_limits("c", {"memory_bytes": 100, "memory_swap_bytes": swap_bytes})
+    assert warnings == (["swap limit not set: this kernel does not account swap"] if warns else [])
+
+
 def test_v2_processors_and_block_io(tmp_path: Path) -> None:
     """Processors and block I/O are set in cgroup v2's terms; without them their files are left alone."""
     backend = _fake_v2(tmp_path)

@@ -1,0 +1,31 @@
+"""Log lines of the keeper and the supervisor, on standard error.
+
+Under systemd that is the journal, which reads a line's priority from a prefix (``sd-daemon(3)``). Lines without one,
+such as tracebacks, get the unit's default priority: error.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+
+ERROR, WARNING, INFO = 3, 4, 6
+
+
+def logs_to_journal() -> bool:
+    """Return whether standard error is connected to the journal (``JOURNAL_STREAM`` in ``systemd.exec(5)``)."""
+    status = os.fstat(2)
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def log(priority: int, text: str) -> None:
+    """Write one line with a syslog priority."""
+    prefix = f"<{priority}>" if logs_to_journal() else time.strftime("%Y-%m-%dT%H:%M:%SZ ", time.gmtime())
+    sys.stderr.write(f"{prefix}{text}\n")
+    sys.stderr.flush()
+
+
+def log_location(root: str) -> str:
+    """Return where a user finds the log of the keeper and its children."""
+    return "journalctl -u 'orch*'" if logs_to_journal() else f"{root}/keeper.log"

@@ -1,0 +1,65 @@
+"""A node that cannot start tasks says why, gets none, and recovers by itself."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from cluster.playground_driver import Playground, wait_for
+
+STACK = "services: {app: {image: 'test:1', command: [sleep, '600'], stop_signal: SIGKILL}}"
+LIMIT_S = 90
+
+
+def _reports(cluster: Playground, problem: str) -> bool:
+    table = cluster.orch("node", "ls").stdout
+    return "Unhealthy" in table and problem in table
+
+
+def _assert_task_waits(cluster: Playground, problem: str) -> None:
+    cluster.deploy("health", STACK, "--detach")
+    wait_for(lambda: any(problem in task.status.message for task in cluster.tasks()), "the task says why it waits")
+    assert [task.node_id for task in cluster.tasks("health_app")] == [""]
+
+
+def _assert_recovery(cluster: Playground) -> None:
+    cluster.wait_running("health_app", 1, LIMIT_S)
+    assert cluster.orch("node", "ls", "--format", "{{.Status}}").stdout.split() == ["Ready"]
+    cluster.orch("stack", "rm", "health")
+
+
+def test_full_disk(clean: Playground) -> None:
+    """Tasks wait while the disk for their logs is full, and start when there is room again."""
+    folder = clean.node.state_dir / "logs"
+    folder.mkdir(exist_ok=True)
+    on_node = ["nsenter", "--mount", f"--target={clean.process('orchd').pid}"]
+    subprocess.run([*on_node, "mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", folder], check=True)
+    try:
+        subprocess.run([*on_node, "fallocate", "--length=1M", folder / "filler"], check=True)
+        wait_for(lambda: _reports(clean, f"{folder} is full"), "the node is unhealthy", LIMIT_S)
+        _assert_task_waits(clean, "is full")
+    finally:
+        subprocess.run([*on_node, "umount", "--lazy", folder], check=True)
+    _assert_recovery(clean)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("part", ["network", "supervisor"])
+def test_crash_loop(clean: Playground, part: str) -> None:
+    """Tasks wait while a helper process keeps crashing, and start when it stays up."""
+    wait_for(lambda: clean.kill(part) and _reports(clean, "keeps crashing"), "the node is unhealthy", LIMIT_S)
+    _assert_task_waits(clean, "keeps crashing")
+    _assert_recovery(clean)
+
+
+@pytest.mark.long
+def test_hung_network_process(clean: Playground) -> None:
+    """Tasks wait while the network process hangs, and start when it answers."""
+    clean.freeze(1, "network")
+    try:
+        wait_for(lambda: _reports(clean, "network process does not respond"), "the node is unhealthy", LIMIT_S)
+        _assert_task_waits(clean, "does not respond")
+    finally:
+        clean.thaw(1, "network")
+    _assert_recovery(clean)
