@@ -20,7 +20,7 @@ def _reports(cluster: Playground, problem: str) -> bool:
 def _assert_task_waits(cluster: Playground, problem: str) -> None:
     cluster.deploy("health", STACK, "--detach")
     wait_for(lambda: any(problem in task.status.message for task in cluster.tasks()), "the task says why it waits")
-    assert [task.node_id for task in cluster.tasks("health_app")] == [""]
+    assert [(task.node_id, task.status.unschedulable) for task in cluster.tasks("health_app")] == [("", False)]
 
 
 def _assert_recovery(cluster: Playground) -> None:

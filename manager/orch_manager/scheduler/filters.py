@@ -159,6 +159,14 @@ def may_fit_after_stops(demand: Demand, info: NodeInfo) -> bool:
     return info.has_stopping_tasks and not any(check(demand, info) for check in lasting)
 
 
+def may_fit_after_recovery(demand: Demand, info: NodeInfo) -> bool:
+    """Whether only the problems that a node reports keep the task away. They may pass by themselves."""
+    problems = info.node.description.problems
+    if not problems or _ready(demand, info) != ", ".join(problems):
+        return False
+    return not any(check(demand, info) for _, check in FILTERS if check is not _ready)
+
+
 def meets_placement(demand: Demand, node: Node) -> bool:
     """Whether a node meets the constraints and platforms of a demand, whatever runs on it."""
     info = NodeInfo(node)

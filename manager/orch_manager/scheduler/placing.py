@@ -14,7 +14,14 @@ from dataclasses import dataclass, field
 
 from orch_manager.scheduler.affinity import Affinities
 from orch_manager.scheduler.constraints import preference_value
-from orch_manager.scheduler.filters import Demand, explain, may_fit_after_stops, refusal, refusal_after_placing
+from orch_manager.scheduler.filters import (
+    Demand,
+    explain,
+    may_fit_after_recovery,
+    may_fit_after_stops,
+    refusal,
+    refusal_after_placing,
+)
 from orch_manager.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.scheduler.volumes import local_volumes, stays_with_volumes
 from orch_proto.objects_pb2 import Task
@@ -30,7 +37,7 @@ class Placement:
     reason: str
     #: The generic resources that the task gets on that node.
     resources: Sequence[GenericResource] = ()
-    #: The task has no node, but tasks that are stopping may make room for it.
+    #: The task has no node, but tasks that are stopping may make room for it, or an unhealthy node may recover.
     awaits_stop: bool = False
 
 
@@ -112,7 +119,7 @@ def _place_group(
     fitting = []
     awaits_stop = False
     for info in [nodes.infos[node_id] for node_id in only] or _candidates(group[0], nodes):
-        awaits_stop = awaits_stop or may_fit_after_stops(demand, info)
+        awaits_stop = awaits_stop or may_fit_after_stops(demand, info) or may_fit_after_recovery(demand, info)
         name, reason = refusal(demand, info)
         if reason:
             reasons[reason] += 1
