@@ -36,8 +36,8 @@ from orch_agent.managers import ManagerLine
 from orch_agent.metrics import NodeCollector, serve_metrics
 from orch_agent.mount_points import MountPoints
 from orch_agent.network_sync import NetworkSync
-from orch_agent.node_shutdown import NodeShutdown
 from orch_agent.node_health import NodeHealth
+from orch_agent.node_shutdown import NodeShutdown
 from orch_agent.node_state import Membership
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.peer_watch import PeerWatch

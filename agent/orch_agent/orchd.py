@@ -321,6 +321,7 @@ class Orchd:
             await member.shut_down()
         else:
             await member.stop()
+
     async def _until_manager_listens(self) -> None:
         """Waits for this node's manager, but not for a quorum: the other managers may be started after this one."""
         deadline = time.monotonic() + READY_WAIT_S

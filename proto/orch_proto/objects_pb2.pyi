@@ -428,6 +428,7 @@ class NodeDescription(_message.Message):
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
     STOP_REASON_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -453,6 +454,10 @@ class NodeDescription(_message.Message):
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Destinations of the host's routes, without default routes: "10.0.0.0/16". Automatic subnets avoid them."""
 
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why the node cannot start tasks now: "network process keeps crashing". It gets no new tasks while there is one."""
+
     def __init__(
         self,
         *,
@@ -466,10 +471,11 @@ class NodeDescription(_message.Message):
         data_path_key: _builtins.bytes = ...,
         stop_reason: Global___NodeStopReason.ValueType = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "resources", b"resources", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

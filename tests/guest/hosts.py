@@ -185,4 +185,6 @@ def _configure(host: Host) -> None:
     host.write("/etc/apt/apt.conf.d/90proxy", f'Acquire::http {{ Proxy "{proxy}"; Pipeline-Depth 0; }};\n')
     host.write("/etc/pip-ca.crt", _CA_BUNDLE.read_text())
     host.write("/etc/pip.conf", f"[global]\ncert = /etc/pip-ca.crt\nproxy = {proxy}\n")
+    # These hosts boot without an initramfs, and rebuilding it after a package installation takes minutes.
+    host.run("sed -i s/=yes/=no/ /etc/initramfs-tools/update-initramfs.conf", check=False)
     host.run(f"echo {host.name} >/etc/hostname && echo 127.0.1.1 {host.name} >>/etc/hosts && sync")
