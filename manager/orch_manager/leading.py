@@ -14,6 +14,7 @@ from orch_manager.dispatcher.hub import Hub
 from orch_manager.keepers.nodes import NodeKeeper
 from orch_manager.keepers.reaper import TaskReaper
 from orch_manager.keepers.removal import Removal
+from orch_manager.keepers.timestamps import TimestampKeeper
 from orch_manager.keepers.volume_claims import VolumeClaimRecorder
 from orch_manager.loops import LoopDriver
 from orch_manager.metrics import ManagerMetrics
@@ -103,9 +104,11 @@ class Leading:
         period_ms = cluster.spec.dispatcher.heartbeat_period_ms
         if period_ms:
             self._hub.set_heartbeat_period(period_ms)
+        began_s = self._clock.monotonic_s()
         loops = (
+            TimestampKeeper(self._clock),
             VolumeClaimRecorder(),
-            Orchestrator(self._metrics.task_failed),
+            Orchestrator(self._metrics.task_failed, lambda: round((self._clock.monotonic_s() - began_s) * 1000)),
             Allocator(),
             Scheduler(self._metrics.scheduled),
             NodeKeeper(),

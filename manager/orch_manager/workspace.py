@@ -112,7 +112,7 @@ class Workspace:
             if created:
                 self._transaction.create(item)
             else:
-                self._transaction.update(item)
+                self._transaction.update(item, created_at_unix_ms=item.meta.created_at_unix_ms)
 
 
 #: What decisions that only read take: the store, a transaction or a workspace.

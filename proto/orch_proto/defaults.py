@@ -80,6 +80,9 @@ VOLUME_MOUNT_TIMEOUT_MS: Final = _integer(
 VOLUME_COPY_TIMEOUT_MS: Final = _integer(
     _G, "copying image content to a mounted volume", 600_000, "ms", "limit", "many small files over a slow network"
 )
+CLOCK_TOLERANCE_MS: Final = _integer(
+    _G, "clock tolerance", 2_000, "ms", "default", "the leader corrects timestamps for larger clock steps and offsets"
+)
 OLD_TASK_WAIT_MS: Final = _integer(
     _G,
     "wait for the old task",

@@ -12,7 +12,10 @@ from dataclasses import dataclass
 
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import RestartCondition, RestartPolicy, TaskState
+from orch_proto.types_pb2 import FAILURE_REASON_LOST, RestartCondition, RestartPolicy, TaskState
+
+#: In any other state the task was interrupted from outside, which neither delays its replacement nor uses an attempt.
+_PROGRAM_ENDS = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +63,16 @@ def backoff_ms(policy: RestartPolicy, count: int) -> int:
     return min(ceiling, max(base, defaults.RESTART_BACKOFF_BASE_MS) << min(doublings, 32))
 
 
+def was_lost(task: Task) -> bool:
+    """Returns whether the node lost the task, for example in a power loss. That is not a failure of the program."""
+    return task.status.reason == FAILURE_REASON_LOST
+
+
+def stop_wait_ms(old: Task) -> int:
+    """Returns how long a replacement waits at most for this task to stop."""
+    return defaults.OLD_TASK_WAIT_MS + old.spec.container.stop_delay_ms + old.spec.container.stop_grace_ms
+
+
 def _ran_ms(task: Task) -> int:
     container = task.status.container
     if not container.started_at_unix_ms:
@@ -84,6 +97,8 @@ def judge(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: in
         return Verdict(restart=False, delay_ms=0, count=0, reason="it completed, and it belongs to a job")
     if condition == RestartCondition.RESTART_CONDITION_ON_FAILURE and completed:
         return Verdict(restart=False, delay_ms=0, count=0, reason="it completed, and its restart policy is on-failure")
+    if was_lost(task) or task.status.state not in _PROGRAM_ENDS:
+        return Verdict(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
     if policy.max_attempts:
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)
         if done >= policy.max_attempts:

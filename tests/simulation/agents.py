@@ -15,7 +15,7 @@ from orch_manager.dispatcher.hub import Hub
 from orch_manager.dispatcher.session import Session
 from orch_manager.store.errors import StoreError
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, TaskStatusUpdate
+from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
@@ -40,6 +40,8 @@ class Behaviour:
     broken_env: str = ""
     crash_each_s: float = 0.0
     step_s: float = 0.05
+    #: How long a running program takes to stop.
+    stop_s: float = 0.0
 
 
 @dataclass
@@ -166,11 +168,17 @@ class SimulatedAgent:
         self._pending.clear()
         if not updates:
             return
-        made = list(self._made.values())
+        sent_ms = int(asyncio.get_running_loop().time() * 1000)
+        batch = StatusBatch(updates=updates, replacements=self._made.values(), sent_at_unix_ms=sent_ms)
+        statuses.to_leader_time(batch, hub.clock.unix_ms())
         try:
             taken = await hub.store.update(
                 lambda transaction: statuses.take(
-                    transaction, node_id=self.node_id, replacements=made, updates=updates, term=hub.store.term
+                    transaction,
+                    node_id=self.node_id,
+                    replacements=batch.replacements,
+                    updates=batch.updates,
+                    term=hub.store.term,
                 ),
                 reason="statuses",
             )
@@ -218,6 +226,8 @@ class SimulatedAgent:
         while local.state <= states.RUNNING:
             await asyncio.sleep(self._chance.uniform(0.1, 1.0) * self.behaviour.step_s)
             if local.task.desired_state > states.RUNNING:
+                if local.state == states.RUNNING and self.behaviour.stop_s:
+                    await asyncio.sleep(self.behaviour.stop_s)
                 self._say(local, states.SHUTDOWN)
                 return
             if local.state == states.RUNNING:

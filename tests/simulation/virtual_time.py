@@ -42,12 +42,15 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 class LoopClock:
     """The manager's clock over a loop's time."""
 
+    #: How far the wall clock is ahead; tests change it to step the clock.
+    offset_ms = 0
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
 
     def unix_ms(self) -> int:
         """Milliseconds since the epoch."""
-        return int(self._loop.time() * 1000)
+        return int(self._loop.time() * 1000) + self.offset_ms
 
     def monotonic_s(self) -> float:
         """Seconds."""

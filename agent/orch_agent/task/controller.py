@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -77,6 +78,8 @@ class TaskController:
         found: ContainerView | None = None,
     ) -> None:
         self.task = task
+        #: When this process learned of the task, on the monotonic clock.
+        self.known_since_s = time.monotonic()
         self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED)
         if record is not None and record.status is not None:
             self.status.CopyFrom(record.status)
@@ -386,7 +389,12 @@ class TaskController:
         )
 
     def _age_s(self) -> float:
-        return max(now_ms() - self.status.container.started_at_unix_ms, 0) / 1000
+        return time.monotonic() - self._started_at_s
+
+    @cached_property
+    def _started_at_s(self) -> float:
+        """The container's start on the monotonic clock. Converted once, so that later clock steps have no effect."""
+        return time.monotonic() - max(now_ms() - self.status.container.started_at_unix_ms, 0) / 1000
 
     # ---- stopping ----------------------------------------------------------------------------------
 

@@ -62,6 +62,8 @@ def successors(
 
 
 def _successor(old: objects.Task, verdict: restart.Verdict, now_ms: int, task_id: str) -> objects.Task:
+    # Tasks are ordered by creation time, and the old one may come from a clock that is ahead of this node's.
+    now_ms = max(now_ms, old.meta.created_at_unix_ms + 1)
     task = objects.Task()
     task.CopyFrom(old)
     task.id, task.replaces = task_id, old.id
@@ -88,7 +90,7 @@ def whose_turn_has_come(tasks: Sequence[objects.Task], *, alone_since_ms: int, n
                 continue
             others = [other for other in present if other.id != task.id]
             all_ended = bool(others) and all(_has_ended(other) for other in others)
-            waits_ms = 0 if all_ended else defaults.OLD_TASK_WAIT_MS
+            waits_ms = 0 if all_ended else max(map(restart.stop_wait_ms, present))
             from_ms = task.not_before_unix_ms if all_ended else max(task.not_before_unix_ms, alone_since_ms)
             if now_ms >= from_ms + waits_ms:
                 turns.append(task.id)

@@ -6,6 +6,7 @@ And the tasks that this agent made by itself while there was no leader: they go 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection
 
 from orch_proto import defaults
@@ -84,6 +85,7 @@ class StatusReporter:
         self._on_its_way, self._made_on_its_way = chosen, made
         return dispatcher.StatusBatch(
             batch=self._batch,
+            sent_at_unix_ms=time.time_ns() // 1_000_000,
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
             replacements=made.values(),
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_agent.build import step_containers
@@ -22,6 +23,7 @@ from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.restart import stop_wait_ms
 from orch_rpc import logs
 from orch_runtime import protocol as runtime_protocol
 
@@ -54,6 +56,8 @@ class Worker:
         clock_ms: Callable[[], int] = now_ms,
     ) -> None:
         self.controllers: dict[str, TaskController] = {}
+        #: Tasks that are no longer assigned and have not stopped yet.
+        self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
         self._around = around
         self._preparation = preparation
@@ -154,9 +158,19 @@ class Worker:
     async def _live(self, controller: TaskController) -> None:
         await self._found_again.wait()
         try:
+            await self._wait_for_abandoned(controller)
             await controller.run()
         finally:
             self._life_ended.set()
+
+    async def _wait_for_abandoned(self, controller: TaskController) -> None:
+        """Delays a new task while its slot has a stopping task that the leader no longer knows and cannot wait for."""
+        new = controller.task
+        if controller.status.state >= types.TASK_STATE_STARTING or new.id in self._abandoned:
+            return
+        for old in list(self._abandoned.values()):
+            if (old.service_name, old.slot) == (new.service_name, new.slot) and old.id in self._lives:
+                await asyncio.wait({self._lives[old.id]}, timeout=stop_wait_ms(old) / 1000)
 
     def _give_up(self, task_id: str) -> None:
         controller = self.controllers.get(task_id)
@@ -164,12 +178,14 @@ class Worker:
         self._reporter.forget(task_id)
         if controller is not None:
             controller.give_up()
+            self._abandoned[task_id] = controller.task
         self._group.create_task(self._forget_when_over(task_id))
 
     async def _forget_when_over(self, task_id: str) -> None:
         life = self._lives.get(task_id)
         if life is not None:
             await asyncio.wait({life})
+        self._abandoned.pop(task_id, None)
         if task_id in self.held.tasks:
             return  # assigned again meanwhile
         self.controllers.pop(task_id, None)
@@ -240,6 +256,11 @@ class Worker:
         lost_for_ms = int((asyncio.get_running_loop().time() - self._lost_at_s) * 1000)
         present = [controller.as_it_is() for controller in self.controllers.values()]
         now = self._clock_ms()
+        for waiting in present:
+            if waiting.not_before_unix_ms:
+                # Only the length of the delay is reliable: its end was computed on another clock, or before a step.
+                known_for_ms = int((time.monotonic() - self.controllers[waiting.id].known_since_s) * 1000)
+                waiting.not_before_unix_ms += now - known_for_ms - waiting.meta.created_at_unix_ms
         for task_id in alone.whose_turn_has_come(present, alone_since_ms=now - lost_for_ms, now_ms=now):
             controller = self.controllers[task_id]
             task = objects.Task()

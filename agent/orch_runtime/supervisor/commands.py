@@ -143,14 +143,18 @@ class KeptCommand(RunningCommand):
         super().__init__(engine, pid, pidfd, status, done)
         self.start_time = start_time(pid)
         self.is_left = False
-        self.ends_at_unix_ms = 0
+        self.ends_at_monotonic_ms = 0
         self._record = f"{directory}/{RECORD_PREFIX}{pid}"
         self._store = engine.store
         self._streams: list[int] = []
 
     def write_record(self) -> None:
         """Say how it is to be treated by whoever comes after this process."""
-        record = {"start_time": self.start_time, "left": self.is_left, "ends_at_unix_ms": self.ends_at_unix_ms}
+        record = {
+            "start_time": self.start_time,
+            "left": self.is_left,
+            "ends_at_monotonic_ms": self.ends_at_monotonic_ms,
+        }
         replace_file(self._record, json.dumps(record).encode())
 
     def let_go(self, started: Callable[[], None]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import time
 
 from orch_runtime import names
 from orch_runtime.child.execution import run_exec_child
@@ -105,7 +106,7 @@ class Execs:
         command = KeptCommand(self._engine, pid, pidfd, status, self._counted(done), container.directory)
         self._kept[pid] = command
         if timeout_ms:
-            command.ends_at_unix_ms = unix_ms() + timeout_ms
+            command.ends_at_monotonic_ms = time.monotonic_ns() // 1_000_000 + timeout_ms
             command.end_after(timeout_ms)
         command.write_record()
         command.let_go(started)
@@ -178,7 +179,9 @@ class Execs:
             command.drain(self._engine.store.restored.pop(command.store_name, []))
             if not record["left"]:
                 command.hang_up()
-            elif record["ends_at_unix_ms"]:
+            elif record.get("ends_at_monotonic_ms"):
+                command.end_after(max(record["ends_at_monotonic_ms"] - time.monotonic_ns() // 1_000_000, 0))
+            elif record.get("ends_at_unix_ms"):  # written by the previous version
                 command.end_after(max(record["ends_at_unix_ms"] - unix_ms(), 0))
 
 

@@ -142,6 +142,8 @@ class _Stream:
             batches = [await self._batches.get()]
             while not self._batches.empty() and len(batches) < _WAITING_BATCHES:
                 batches.append(self._batches.get_nowait())
+            for batch in batches:
+                statuses.to_leader_time(batch, self._hub.clock.unix_ms())
             updates = [update for batch in batches for update in batch.updates]
             made = [replacement for batch in batches for replacement in batch.replacements]
             with told_as("cannot write the node's statuses"):

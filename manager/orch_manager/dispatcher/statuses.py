@@ -7,15 +7,37 @@ other task runs in the slot: it is made from the task that it replaces, of which
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from orch_manager import tasks as states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.store.transaction import Transaction
-from orch_proto import generic_resources
-from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
+from orch_proto import defaults, generic_resources, restart
+from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import TaskStatus
+
+
+def to_leader_time(batch: StatusBatch, now_ms: int) -> None:
+    """Converts the times in a batch that has just arrived from the node's clock to the leader's."""
+    offset_ms = now_ms - batch.sent_at_unix_ms
+    if not batch.sent_at_unix_ms or abs(offset_ms) <= defaults.CLOCK_TOLERANCE_MS:
+        return
+    for update in batch.updates:
+        _convert_times(update.status, lambda at_ms: at_ms + offset_ms)
+    for replacement in batch.replacements:
+        if replacement.not_before_unix_ms:
+            replacement.not_before_unix_ms += offset_ms
+
+
+def _convert_times(status: TaskStatus, convert: Callable[[int], int]) -> None:
+    if status.timestamp_unix_ms:
+        status.timestamp_unix_ms = convert(status.timestamp_unix_ms)
+    if status.container.started_at_unix_ms:
+        status.container.started_at_unix_ms = convert(status.container.started_at_unix_ms)
+    if status.container.finished_at_unix_ms:
+        status.container.finished_at_unix_ms = convert(status.container.finished_at_unix_ms)
 
 
 def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
@@ -48,9 +70,14 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
             continue
         if update.task_id not in edited:
             edited[update.task_id] = current = transaction.edit(Task, update.task_id)
+        started_ms = current.status.container.started_at_unix_ms
         current.status.CopyFrom(update.status)
+        # The node's clock may have stepped since the events: none is in the future, and a known start time stands.
+        _convert_times(current.status, lambda at_ms: min(at_ms, transaction.now_unix_ms))
+        if started_ms and current.status.container.started_at_unix_ms:
+            current.status.container.started_at_unix_ms = started_ms
         if update.status.state == states.RUNNING and not current.running_since_unix_ms:
-            current.running_since_unix_ms = update.status.timestamp_unix_ms
+            current.running_since_unix_ms = current.status.timestamp_unix_ms
         current.status.applied_by = node_id
         current.status.term = term
     for task in edited.values():
@@ -180,7 +207,8 @@ def _adopted(old: Task, replacement: Replacement, now_ms: int, term: int) -> Tas
     task.id = replacement.task_id
     task.replaces = old.id
     task.desired_state = states.RUNNING if replacement.desired_state == states.RUNNING else states.READY
-    task.not_before_unix_ms = replacement.not_before_unix_ms
+    latest_ms = now_ms + restart.backoff_ms(old.spec.restart, replacement.restart_count)
+    task.not_before_unix_ms = min(replacement.not_before_unix_ms, latest_ms)
     task.restart_count = replacement.restart_count
     states.set_status(task, states.ASSIGNED, "made by its node while no leader was there", now_ms=now_ms, term=term)
     return task

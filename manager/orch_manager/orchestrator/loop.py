@@ -39,9 +39,13 @@ class Orchestrator:
 
     Args:
         on_failure: told the reason of every task that ended badly, for metrics.
+        leading_for_ms: returns how long this manager has been the leader.
     """
 
-    def __init__(self, on_failure: Callable[[Task], None] = lambda _task: None) -> None:
+    def __init__(
+        self, on_failure: Callable[[Task], None] = lambda _task: None, leading_for_ms: Callable[[], int] = lambda: 0
+    ) -> None:
+        self._leading_for_ms = leading_for_ms
         self._on_failure = on_failure
         self._dirty: dict[str, None] = {}
         self._wake_ms: dict[str, int] = {}
@@ -107,7 +111,7 @@ class Orchestrator:
         if service is None:
             return None
         tasks = workspace.find(Task, service_id=service_id)
-        return Situation(service, tasks, _Nodes(workspace), workspace.now_ms)
+        return Situation(service, tasks, _Nodes(workspace), workspace.now_ms, workspace.now_ms - self._leading_for_ms())
 
     def _reconcile(self, workspace: Workspace, service: Service) -> None:
         if service.pending_delete:
@@ -184,6 +188,8 @@ def _matters(old: Task | None, new: Task | None) -> bool:
     if old is None or new is None:
         return True
     if old.desired_state != new.desired_state or old.status.limits != new.status.limits:
+        return True
+    if old.not_before_unix_ms != new.not_before_unix_ms:
         return True
     before, after = old.status.state, new.status.state
     return before != after and after >= states.RUNNING

@@ -4,7 +4,7 @@ Rules (SwarmKit: manager/orchestrator/replicated, /global, /restart, /update):
 - a slot holds one live task, but for a start-first update, where old and new run together until the new one runs;
 - a task that ended, or whose node is gone, drained, or down for longer than the service's grace, is set to SHUTDOWN and
   replaced in one write;
-- a replacement waits in READY until its delay has passed and the old task has stopped, a minute at most;
+- a new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`);
 - scaling down removes what does not run first, then what crowds a node;
 - while a service waits for another one it has no further tasks; those that it has are looked after;
 - a global service has a slot per node that takes tasks and meets its constraints. Its tasks never move: they end with
@@ -15,14 +15,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from orch_manager import tasks as states
 from orch_manager.scheduler.constraints import first_broken
 from orch_manager.scheduler.filters import Demand, meets_placement
 from orch_manager.scheduler.volumes import stays_with_volumes
-from orch_proto import defaults, restart
+from orch_proto import restart
 from orch_proto.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec
@@ -86,6 +86,8 @@ class Situation:
     tasks: Sequence[Task]
     nodes: Mapping[str, Node]
     now_ms: int
+    #: When this leader took over. Time before that does not count against a task: it may be a clock difference.
+    leading_since_ms: int = 0
 
 
 class Slots:
@@ -138,6 +140,16 @@ class Slots:
             else:
                 staying[task.node_id] += 1
         return moving
+
+    def stopping(self, slot: Slot, given_up: set[str]) -> list[Task]:
+        """Returns the slot's unwanted tasks that may still run on a reachable node, including those just given up."""
+        return [
+            task
+            for task in self.all.get(slot, ())
+            if (not states.is_wanted(task) or task.id in given_up)
+            and not states.is_stopped(task)
+            and states.node_is_up(self.situation.nodes.get(task.node_id))
+        ]
 
     def takes_new(self, slot: Slot) -> bool:
         """False for a node that is paused, say: the global service's task there stays as it is."""
@@ -234,6 +246,12 @@ def decide(situation: Situation) -> Decisions:
         _match_count(slots, decisions)
     else:
         _match_nodes(slots, slots.nodes, decisions)
+    decisions.actions = [
+        replace(action, desired_state=states.READY)
+        if isinstance(action, Create) and slots.stopping(action.slot, replaced)
+        else action
+        for action in decisions.actions
+    ]
     return decisions
 
 
@@ -286,11 +304,8 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
     if not verdict.restart:
         return None, f"not restarted: {verdict.reason}"
     if why:
-        # Moved, not failed: neither the delay nor the back-off applies. It waits for the old one unless that one's
-        # node is down.
-        stopped = states.is_stopped(task) or not states.node_is_up(situation.nodes.get(task.node_id))
-        desired = states.RUNNING if stopped else states.READY
-        return Create(slot, f"replaces a task: {why}", desired), why
+        # Moved, not failed: neither the delay nor the back-off applies.
+        return Create(slot, f"replaces a task: {why}"), why
     if slots.is_outdated(task) and task.spec_version != slots.version:
         return Create(slot, "replaces an ended task of an older version"), verdict.reason
     if not verdict.delay_ms:
@@ -334,16 +349,12 @@ def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
             if task.not_before_unix_ms > situation.now_ms:
                 decisions.wake_at(task.not_before_unix_ms)
                 continue
-            give_up_waiting_ms = max(task.meta.created_at_unix_ms, task.not_before_unix_ms) + defaults.OLD_TASK_WAIT_MS
-            still_there = [
-                other
-                for other in slots.all[slot]
-                if other.id != task.id
-                and other.desired_state > states.RUNNING
-                and not states.is_stopped(other)
-                and states.node_is_up(situation.nodes.get(other.node_id))
-            ]
-            if still_there and situation.now_ms < give_up_waiting_ms:
+            since_ms = max(
+                task.meta.created_at_unix_ms or situation.now_ms, task.not_before_unix_ms, situation.leading_since_ms
+            )
+            old = slots.stopping(slot, given_up)
+            give_up_waiting_ms = max((since_ms + restart.stop_wait_ms(other) for other in old), default=0)
+            if situation.now_ms < give_up_waiting_ms:
                 decisions.wake_at(give_up_waiting_ms)
                 continue
             decisions.actions.append(SetDesired(task, states.RUNNING, "its turn has come"))
@@ -358,8 +369,7 @@ def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> No
     for node_id in () if slots.situation.service.waits_for else nodes:
         if node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id):
             continue
-        stopped = all(states.is_stopped(task) for task in slots.all.get(node_id, ()))
-        decisions.actions.append(Create(node_id, "created", states.RUNNING if stopped else states.READY))
+        decisions.actions.append(Create(node_id, "created"))
     for live in slots.live.values():
         why = _unsuitable(live[0], slots.situation)
         if why:

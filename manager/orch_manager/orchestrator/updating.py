@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from orch_manager import tasks as states
 from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, SetPlacement, Situation, Slots
-from orch_proto import defaults
+from orch_proto import defaults, restart
 from orch_proto.modes import Slot
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
@@ -70,7 +70,7 @@ def _deadline_ms(config: UpdateConfig) -> int:
 
 def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
     """True when a task of the new version failed, since the update began, before it was up for the monitored time."""
-    if not states.failed(task) or task.status.timestamp_unix_ms < started_ms:
+    if not states.failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
         return False
     # Of a task without a health check the word that it ran may have been overtaken by that of its end.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
@@ -113,7 +113,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             # After a rollback, the slot's history holds tasks of this version from before the update.
             created_ms = [task.meta.created_at_unix_ms or situation.now_ms for task in fresh]
             first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
-            due_ms = first_ms + _deadline_ms(config)
+            due_ms = max(first_ms, situation.leading_since_ms) + _deadline_ms(config)
             overdue = situation.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
@@ -126,7 +126,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             elif live or slots.is_exhausted(slot):
                 progress.settled.append(slot)
         elif running and any(states.awaits_limits(task) for task in running):
-            due_ms = started_ms + _deadline_ms(config)
+            due_ms = max(started_ms, situation.leading_since_ms) + _deadline_ms(config)
             if situation.now_ms < due_ms:
                 decisions.wake_at(due_ms)
                 progress.in_flight.append(slot)

@@ -10,6 +10,7 @@ from orch_manager.scheduler.volumes import VolumeIndex
 from orch_proto import defaults, generic_resources
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.published_ports import HostPort, place_of
+from orch_proto.restart import was_lost
 from orch_proto.types_pb2 import GenericResource, PortConfig, PublishMode
 
 
@@ -155,7 +156,7 @@ class NodeSet:
         self._where[task.id] = task.node_id
         info.put(task)
         self.volumes.put_task(task)
-        if states.failed(task) and task.id not in self._failed:
+        if states.failed(task) and not was_lost(task) and task.id not in self._failed:
             self._failed.add(task.id)
             at_ms = task.status.timestamp_unix_ms or now_ms
             info.note_failure(task.service_id, task.spec_version, min(at_ms, now_ms))

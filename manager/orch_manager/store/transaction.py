@@ -146,8 +146,10 @@ class Transaction:
         fresh.meta.created_at_unix_ms = self._now_unix_ms
         self._put(kind, fresh, CHANGE_ACTION_CREATE, base_version=0)
 
-    def update(self, item: StoreObject) -> None:
+    def update(self, item: StoreObject, *, created_at_unix_ms: int = 0) -> None:
         """Replace an object by an edited copy of it, based on the version in the copy's `meta`.
+
+        The creation time stays, unless `created_at_unix_ms` corrects it after a clock step.
 
         Raises:
             ObjectNotFound: there is no object with its id.
@@ -167,6 +169,7 @@ class Transaction:
         self._check_unique(kind, item)
         fresh = copy_of(item)
         fresh.meta.CopyFrom(current.meta)
+        fresh.meta.created_at_unix_ms = created_at_unix_ms or current.meta.created_at_unix_ms
         self._put(kind, fresh, CHANGE_ACTION_UPDATE, base_version=base_version)
 
     def delete(self, kind: type[T], object_id: str) -> None:

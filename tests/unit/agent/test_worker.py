@@ -238,3 +238,27 @@ def test_what_a_task_needs_is_remembered_whole() -> None:
         configs={"c": objects.Config(id="c")},
     )
     assert from_bytes(to_bytes(needs)) == needs
+
+
+def test_a_new_task_waits_for_an_abandoned_task_of_its_slot(tmp_path: Path) -> None:
+    """A node that returns to a redeployed service stops the old task before it starts the new one."""
+
+    class SlowToStop(ScriptedNode):
+        async def kill(self, _container_id: str, _number: int) -> None:
+            """The program ignores the signal."""
+
+    async def scenario() -> None:
+        async with asyncio.TaskGroup() as group:
+            node = make_node(tmp_path, group, SlowToStop())
+            await node.worker.runtime_connected()
+            node.worker.assignments(assigned(task_of()))
+            await node.until("t1", types.TASK_STATE_RUNNING)
+            node.worker.session_lost()
+            node.worker.assignments(assigned(task_of("t2"), task_of("t3", slot=2)))
+            await node.until("t3", types.TASK_STATE_RUNNING)
+            assert node.runtime.asked == ["t1", "t3"]
+            node.worker.controllers["t1"].container_vanished()
+            await node.until("t2", types.TASK_STATE_RUNNING)
+            cancel_lives(node.worker)
+
+    play(scenario)

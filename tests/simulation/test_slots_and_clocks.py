@@ -1,0 +1,134 @@
+"""A slot waits for its previous task, and delays keep their length whatever the wall clocks do."""
+
+from __future__ import annotations
+
+import asyncio
+from operator import methodcaller
+
+import pytest
+
+from orch_manager import tasks as states
+from orch_manager.dispatcher.statuses import to_leader_time
+from orch_proto import restart
+from orch_proto import types_pb2 as types
+from orch_proto.dispatcher_pb2 import StatusBatch
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
+from orch_rpc.errors import OrchError
+from simulation.test_deploy_changes import FIRST, GLOBAL, V2, Cluster, deployed, shop
+from simulation.virtual_time import LoopClock, run
+
+ONE = "mode {replicated {replicas: 1}}"
+SLOW_STOP = "task {container {stop_grace_ms: 90000}}"
+DELAY = "task {restart {delay_ms: 20000 max_delay_ms: 20000}}"
+HOUR_MS = 3_600_000
+
+
+def programs(cluster: Cluster) -> list[str]:
+    return [task_id for agent in cluster.agents for task_id in agent.running()]
+
+
+def step_clock(monkeypatch: pytest.MonkeyPatch, offset_ms: int) -> None:
+    monkeypatch.setattr(LoopClock, "offset_ms", offset_ms)
+
+
+async def disturb(cluster: Cluster, how: str, fields: str) -> None:
+    if how == "scale":
+        await cluster.scale("shop_web", 0)
+        await asyncio.sleep(1)
+        await cluster.scale("shop_web", 1)
+    elif how == "rollback":
+        await cluster.deploy(shop(fields + V2))
+        await cluster.roll_back()
+    elif how == "remove":
+        await cluster.remove("shop")
+        await asyncio.sleep(1)
+        with pytest.raises(OrchError, match="being removed"):
+            await cluster.apply(shop(fields))
+        await asyncio.sleep(95)
+        await cluster.apply(shop(fields))
+    else:
+        for availability in (NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_ACTIVE) * 2:
+            node = Node()
+            node.CopyFrom(next(each for each in cluster.store.all(Node) if each.id == "node0"))
+            node.spec.availability = availability
+            await cluster.store.update(methodcaller("update", node), reason="availability")
+            await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    ("how", "mode"),
+    [("scale", ONE), ("remove", ONE), ("rollback", ONE), ("rollback", GLOBAL), ("drain", ONE), ("drain", GLOBAL)],
+)
+def test_a_slot_waits_for_its_previous_task(how: str, mode: str) -> None:
+    """The new task starts after the old one has stopped, even with a stop grace period of more than a minute."""
+
+    async def story() -> None:
+        fields = mode + FIRST + SLOW_STOP
+        async with deployed(shop(fields)) as cluster:
+            cluster.behaviour.stop_s = 90
+            old = programs(cluster)
+            await disturb(cluster, how, fields)
+            for _ in range(100):
+                await asyncio.sleep(1)
+                assert len(programs(cluster)) <= 1
+            assert programs(cluster) not in ([], old)
+
+    run(story())
+
+
+@pytest.mark.parametrize(("offset_ms", "new_leader"), [(HOUR_MS, False), (-HOUR_MS, False), (-HOUR_MS, True)])
+def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offset_ms: int, *, new_leader: bool) -> None:
+    """Neither a clock step nor a leader with an earlier clock skips the delay or extends it by the difference."""
+
+    async def story() -> None:
+        async with deployed(shop(ONE + FIRST + DELAY)) as cluster:
+            cluster.agents[0].end_programs(states.FAILED)
+            await asyncio.sleep(2)
+            if new_leader:
+                await cluster.stop()
+            step_clock(monkeypatch, offset_ms)
+            await (cluster.start() if new_leader else cluster.scale("shop_web", 2))
+            await asyncio.sleep(10)
+            assert len(programs(cluster)) == (0 if new_leader else 1)
+            await cluster.converge(within_s=15)
+
+    run(story())
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+@pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
+def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset_ms: int, *, new_leader: bool) -> None:
+    """An update neither stalls nor misses its progress deadline. The agents keep their own clocks."""
+
+    async def story() -> None:
+        async with deployed(shop()) as cluster:
+            cluster.behaviour.stop_s = 4
+            await cluster.apply(shop(V2))
+            await asyncio.sleep(1)
+            if new_leader:
+                await cluster.stop()
+            step_clock(monkeypatch, offset_ms)
+            if new_leader:
+                await cluster.start()
+            await asyncio.sleep(25)
+            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
+
+    run(story())
+
+
+@pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
+def test_reported_times_are_converted(offset_ms: int) -> None:
+    """An event keeps its age when the node's clock differs from the leader's."""
+    now_ms = 5 * HOUR_MS
+    batch = StatusBatch(sent_at_unix_ms=now_ms + offset_ms)
+    batch.updates.add().status.timestamp_unix_ms = now_ms + offset_ms - 700
+    to_leader_time(batch, now_ms)
+    assert batch.updates[0].status == types.TaskStatus(timestamp_unix_ms=now_ms - 700)
+
+
+def test_power_loss_is_not_a_program_failure() -> None:
+    """A lost task is replaced without a delay, and uses none of ``max_attempts``."""
+    task = Task(restart_count=9, status=types.TaskStatus(state=states.FAILED, reason=types.FAILURE_REASON_LOST))
+    verdict = restart.judge(task, [task], types.RestartPolicy(max_attempts=1), 0)
+    assert (verdict.restart, verdict.delay_ms, verdict.count) == (True, 0, 0)
