@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 unset ORCH_VENV
 
 unprivileged=(tests/unit tests/simulation tests/mutation)
-privileged=(tests/runtime tests/runtime_images tests/network tests/cluster tests/guest)
+privileged=(tests/runtime tests/runtime_images tests/network tests/cluster tests/faults tests/guest)
 all_folders=("${unprivileged[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=

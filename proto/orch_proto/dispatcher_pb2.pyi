@@ -424,7 +424,10 @@ class StatusBatch(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     UPDATES_FIELD_NUMBER: _builtins.int
     REPLACEMENTS_FIELD_NUMBER: _builtins.int
+    SENT_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     batch: _builtins.int
+    sent_at_unix_ms: _builtins.int
+    """The node's clock when it sent the batch. The leader uses it to convert the reported times to its own clock."""
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskStatusUpdate]: ...
     @_builtins.property
@@ -435,10 +438,11 @@ class StatusBatch(_message.Message):
         batch: _builtins.int = ...,
         updates: _abc.Iterable[Global___TaskStatusUpdate] | None = ...,
         replacements: _abc.Iterable[Global___Replacement] | None = ...,
+        sent_at_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "replacements", b"replacements", "updates", b"updates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "replacements", b"replacements", "sent_at_unix_ms", b"sent_at_unix_ms", "updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,69 @@
+"""A fault test that drives orch only through its command line. See README.md in this folder."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from faults.driver import Driver
+from faults.injection import KINDS
+from faults.report import Report
+from faults.sabotage import sabotage
+from faults.scenario import Scenario
+
+# The nodes' disks are sparse files below /var/lib. A private tmpfs keeps them small and off the host's disk.
+_SETUP = """
+mount -t tmpfs -o mode=755 run /run
+mount -t tmpfs -o mode=755,size=2g state /var/lib
+mount --make-rshared /
+ip link set lo up
+exec "$@"
+"""
+
+
+def isolate() -> None:
+    """Restarts this program in its own mount namespace and in a network namespace without a route out."""
+    if os.environ.get("FAULT_ISOLATED") != str(os.getpid()):
+        os.environ.update(FAULT_ISOLATED=str(os.getpid()), PATH=f"{os.environ['PATH']}:/usr/sbin:/sbin")
+        command = [sys.executable, "-m", "faults", *sys.argv[1:]]
+        os.execvp(
+            "unshare", ["unshare", "--net", "--mount", "--propagation=private", "sh", "-ec", _SETUP, "sh", *command]
+        )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m faults", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=5, help="how long to start new rounds")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--faults", nargs="+", choices=KINDS, default=KINDS)
+    parser.add_argument("--patience", type=float, default=360, help="seconds that each step of a recovery may take")
+    parser.add_argument("--output", type=Path, help="a new or empty folder for logs and evidence")
+    parser.add_argument("--sabotage", action="store_true", help="break every promise on purpose")
+    options = parser.parse_args()
+    folder = options.output
+    if folder and any(folder.glob("*")):
+        parser.error(f"{folder} is not empty; choose another --output")
+    isolate()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    report = Report(Path(folder or tempfile.mkdtemp(prefix="orch-faults-")).resolve())
+    report.folder.mkdir(parents=True, exist_ok=True)
+    scenario = Scenario(Driver(report, options.patience), options.seed)
+    report.event("start", seed=options.seed, output=report.folder, playground=scenario.driver.name, pid=os.getpid())
+    with scenario.running():
+        if options.sabotage:
+            sabotage(scenario)
+        else:
+            scenario.run(options.minutes, options.faults)
+    summary = {"violations": dict(report.violations), "counts": dict(report.counts)}
+    (report.folder / "summary.json").write_text(json.dumps(summary, indent=2))
+    report.event("FAILED" if report.violations else "PASSED", **summary)
+    return 1 if report.violations else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,33 @@
+"""Short runs of the fault test."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200), pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+
+
+def violations(folder: Path, *options: str) -> set[str]:
+    command = ["timeout", "1000", sys.executable, "-m", "faults", "--output", str(folder), *options]
+    result = subprocess.run(command, cwd=Path(__file__).parents[1], check=False)
+    summary = json.loads((folder / "summary.json").read_text())
+    assert summary["counts"]["acknowledged writes"]
+    assert result.returncode == bool(summary["violations"])
+    return set(summary["violations"])
+
+
+def test_the_cluster_survives_faults(tmp_path: Path) -> None:
+    """Two minutes of faults break no promise."""
+    assert not violations(tmp_path, "--minutes", "2")
+
+
+def test_every_checker_can_fail(tmp_path: Path) -> None:
+    """Each checker reports the damage that is done on purpose."""
+    expected = {"lost-write", "lost-volume-write", "slot-twice", "node-not-back", "not-converged", "left-behind"}
+    assert violations(tmp_path, "--sabotage") >= expected
