@@ -55,6 +55,7 @@ from orch_agent.volumes import VolumeStore
 from orch_agent.worker.assignments import Holdings
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
+from orch_network import limits as network_limits
 from orch_network import protocol
 from orch_network.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -65,6 +66,7 @@ from orch_proto.placeholders import NodeFacts, slot_name
 from orch_proto.types_pb2 import GenericResource
 from orch_proto.version import VERSION
 from orch_rpc import logs
+from orch_runtime import names as runtime_names
 
 log = logs.get("agent")
 
@@ -144,11 +146,13 @@ class Agent:
             places.runtime_root / "runtime.sock",
             on_event=self._runtime_event,
             on_connected=self._runtime_connected,
+            max_request_bytes=runtime_names.MAX_MESSAGE_BYTES,
         )
         self._network_link = PacketLink(
             "network",
             places.network_root / "network.sock",
             on_connected=self._network_connected,
+            max_request_bytes=network_limits.MAX_MESSAGE_BYTES,
         )
         self._runtime = Runtime(self._runtime_link)
         self._health = NodeHealth(self._runtime_link, self._network_link, places.state_dir, places.run_dir)

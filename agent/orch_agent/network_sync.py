@@ -22,7 +22,7 @@ from orch_agent.assigned_network import (
 )
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host_ports import addresses_at
-from orch_agent.packets import JsonObject, PacketLink
+from orch_agent.packets import TOO_LARGE, JsonObject, PacketLink
 from orch_agent.worker.assignments import Delta, Holdings
 from orch_network import limits, protocol
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -39,8 +39,6 @@ _SETTLE_INTERVAL_S = 0.005
 LOOK_S = 5.0
 """Between two looks at the addresses of interfaces that ports are published at."""
 log = logs.get("network")
-#: Endpoints and ways that are told in one packet; each takes at most some 300 bytes of the 1 MiB of a packet.
-_ENDPOINTS_AT_ONCE = 2000
 _PortKey = tuple[str, str, int]
 
 
@@ -124,7 +122,7 @@ class NetworkSync:
         # They are set as a whole: a network that was refused must not keep the ports of all others closed.
         there = present.get("networks", wanted)
         told = (port for ports in self._told_ports.values() for port in ports.values() if port.network_id in there)
-        await self._tell(protocol.OP_PORTS_SET, ports=[protocol.to_json(self._as_told(port)) for port in told])
+        await self._set_ports([protocol.to_json(self._as_told(port)) for port in told])
         # Of an ended task the leader may have given the address to another one.
         not_ended = {task_id for task_id, task in held.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE}
         for task_id in set(present.get("tasks", ())) - set(self._alive()) - not_ended:
@@ -147,14 +145,31 @@ class NetworkSync:
             await self._tell(protocol.OP_KEYS_SET, keys=keys)
 
     async def _tell_services(self, network_id: str, services: list[JsonObject]) -> None:
-        """All services of a network: at once, or one by one where they might not fit into a packet."""
-        if sum(len(service["endpoints"]) + len(service["remotes"]) for service in services) <= _ENDPOINTS_AT_ONCE:
-            await self._tell(protocol.OP_SERVICES_SET, network_id=network_id, services=services)
+        """All services of a network: at once, or one by one where they do not fit into a packet."""
+        if await self._send_if_fits(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
             return
         ids = [service["id"] for service in services]
         await self._tell(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
         for service in services:
             await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
+
+    async def _set_ports(self, ports: list[JsonObject]) -> None:
+        """Replaces all published ports. Those that do not fit into the packet follow one by one."""
+        count = len(ports)
+        while not await self._send_if_fits(protocol.OP_PORTS_SET, ports=ports[:count]) and count:
+            count //= 2
+        for port in ports[count:]:
+            await self._tell(protocol.OP_PORT_PATCH, port=port)
+
+    async def _send_if_fits(self, operation: str, **fields: object) -> bool:
+        """Sends a request and logs a refusal. Returns False if the request is too large for a packet."""
+        try:
+            await self._link.call_now(operation, fields)
+        except LinkRefused as error:
+            if error.kind == TOO_LARGE:
+                return False
+            log.warning("network.refused", operation=operation, why=str(error))
+        return True
 
     def _wanted(self, network: objects.Network) -> protocol.Network | None:
         return network_wanted(network, self._here)

@@ -23,6 +23,10 @@ MAX_PACKET_BYTES = 8 * 1024 * 1024
 MAX_IN_FLIGHT = 4096
 RECONNECT_FIRST_S = 0.01
 RECONNECT_LAST_S = 1.0
+#: The kind of `LinkRefused` for a request that does not fit into a packet. It was not sent.
+TOO_LARGE = "too_large"
+#: Linux refuses a packet that leaves less than this of the send buffer (unix_dgram_sendmsg).
+_SEND_RESERVE_BYTES = 32
 
 JsonObject = dict[str, Any]
 log = logs.get("packets")
@@ -36,6 +40,7 @@ class PacketLink:
         path: its socket.
         on_event: called for each unasked message, on the event loop; must not block.
         on_connected: awaited after each (re)connection, before calls of others are let through on it.
+        max_request_bytes: the largest packet that the process reads.
     """
 
     def __init__(
@@ -45,7 +50,9 @@ class PacketLink:
         *,
         on_event: Callable[[JsonObject], None] | None = None,
         on_connected: Callable[[], Awaitable[None]] | None = None,
+        max_request_bytes: int = MAX_PACKET_BYTES,
     ) -> None:
+        self._max_request_bytes = max_request_bytes
         self.name = name
         self.path = path
         #: Counts the answers received.
@@ -115,7 +122,7 @@ class PacketLink:
         Raises:
             LinkLost: the connection broke or did not come up in time; whether the operation was done is unknown, and
                 every operation may be repeated.
-            LinkRefused: the process answered with an error.
+            LinkRefused: the process answered with an error, or the request is too large.
         """
         deadline = asyncio.timeout(timeout_s)
         try:
@@ -186,6 +193,12 @@ class PacketLink:
 
     def _send(self, packet: bytes) -> None:
         assert self._socket is not None
+        buffer_bytes = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) - _SEND_RESERVE_BYTES
+        limit_bytes = min(self._max_request_bytes, buffer_bytes)
+        if len(packet) > limit_bytes:
+            why = f"the request to the {self.name} process has {len(packet)} bytes and the limit is {limit_bytes} bytes"
+            todo = "raise the sysctl net.core.wmem_max" if limit_bytes == buffer_bytes else "make the service smaller"
+            raise LinkRefused(TOO_LARGE, f"{why}; {todo}")
         self._unsent.append(packet)
         if len(self._unsent) == 1 and not self._write():
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)

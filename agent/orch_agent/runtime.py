@@ -143,7 +143,7 @@ class Runtime:
 
     async def containers(self) -> dict[str, ContainerView]:
         """All containers, by id; asked on the connection as it is."""
-        answer = await self.link.call_now(protocol.OP_LIST)
+        answer = await self.link.call_now(protocol.OP_LIST, {"brief": True})
         views = (view_of(protocol.parse_state(entry)) for entry in answer["containers"])
         return {view.id: view for view in views}
 

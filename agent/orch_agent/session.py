@@ -344,7 +344,12 @@ class Session:
         await outgoing.put(dispatcher.AgentMessage(leaving=dispatcher.Leaving(reason=self._stop_reason)))
 
     async def _answer(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        await outgoing.put(dispatcher.AgentMessage(call_result=await self._handler.call(call)))
+        message = dispatcher.AgentMessage(call_result=await self._handler.call(call))
+        if message.ByteSize() > defaults.REQUEST_BYTES:  # sending it would end the session
+            why = f"the node's answer has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
+            error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=why)
+            message.call_result.CopyFrom(node_calls.NodeCallResult(call_id=call.call_id, error=error))
+        await outgoing.put(message)
 
 
 class _SessionBroken(Exception):  # noqa: N818 -- named for the condition

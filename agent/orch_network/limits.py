@@ -7,7 +7,7 @@ from typing import Final
 SLOTS: Final = 120
 """Slots per virtual address: divides evenly by 1-6, 8, 10, 12, 15, 20 … backends; 7 backends differ by 6 %."""
 
-MAX_MESSAGE_BYTES: Final = 1 << 20
+MAX_MESSAGE_BYTES: Final = 2 << 20
 """One packet on the control socket; the kernel must find the space for it in one piece."""
 MAX_CLIENTS: Final = 64
 """Control connections at a time; the agent needs one."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from orch_manager.clock import Clock, IdSource
-from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
+from orch_manager.store.errors import StoreBusy, TransactionError
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
@@ -30,7 +30,9 @@ from orch_rpc import logs
 _log = logs.get("loops")
 #: Longest sleep when nothing is due: a clock that jumped is noticed by then.
 _LONGEST_WAIT_S: Final = 30.0
+#: Pause after a refused step; it doubles while steps keep failing.
 _RETRY_S: Final = 0.1
+_LONGEST_RETRY_S: Final = 2.0
 #: Shortest time between two steps. In a deploy each batch of statuses changes the same services, and a step looks at
 #: all tasks of each; the first change of a quiet time is dealt with at once.
 _STEP_INTERVAL_S: Final = 0.02
@@ -85,7 +87,7 @@ class LoopDriver:
         self._clock = clock
         self._ids = ids
         self._on_step = on_step
-        self._room = defaults.TRANSACTION_CHANGES
+        self._retry_s = _RETRY_S
         self._deadline_ms: int | None = None
         self._own: set[tuple[Kind, str]] = set()
         self._began = False
@@ -148,16 +150,15 @@ class LoopDriver:
         self._began = False
         try:
             await self._store.update(lambda transaction: self._step(transaction, watch), reason="control loops")
-        except TransactionTooLarge:
-            self._room = max(1, self._room // 2)
-            self._reset(self._store)
         except (TransactionError, StoreBusy, OutcomeUnknown, ProposalQueueFull) as error:
             _log.warning("step refused, starting over", error=error)
+            await asyncio.sleep(self._retry_s)
+            self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)
             watch.drain()
             self._reset(self._store)
-            self._deadline_ms = self._clock.unix_ms() + int(_RETRY_S * 1000)
+            self._deadline_ms = self._clock.unix_ms()
         else:
-            self._room = min(defaults.TRANSACTION_CHANGES, self._room * 2)
+            self._retry_s = _RETRY_S
         return True
 
     def _step(self, transaction: Transaction, watch: Watch) -> None:
@@ -167,7 +168,9 @@ class LoopDriver:
         if self._began:
             self._reset(transaction)
         self._began = True
-        workspace = Workspace(transaction, term=self._store.term, ids=self._ids, room=self._room, on_write=self._tell)
+        workspace = Workspace(
+            transaction, term=self._store.term, ids=self._ids, room=defaults.TRANSACTION_CHANGES, on_write=self._tell
+        )
         deadlines = [loop.step(workspace) for loop in self._loops]
         self._deadline_ms = min((deadline for deadline in deadlines if deadline is not None), default=None)
         workspace.flush()

@@ -64,7 +64,12 @@ class Servers:
         all_servicers(self._main)
         self._joining: grpc.aio.Server | None = None
         if listening.address is not None:
-            self._joining = servers.new_server(observer, interceptors=interceptors, most_calls=defaults.JOIN_CALLS)
+            self._joining = servers.new_server(
+                observer,
+                interceptors=interceptors,
+                most_calls=defaults.JOIN_CALLS,
+                max_request_bytes=defaults.MESSAGE_BYTES,
+            )
             joining_servicers(self._joining)
 
     async def start(self) -> None:

@@ -13,7 +13,10 @@ from orch_manager.clock import IdSource
 from orch_manager.store.schema import Kind, StoreObject, T, copy_of
 from orch_manager.store.tables import Reader, Table
 from orch_manager.store.transaction import Transaction
+from orch_proto import defaults
 
+#: Objects that a step may still touch once its bytes are used up, so that a task and its replacement stay together.
+_SPARE_OBJECTS = 3
 #: Told of every write of a step: kind, id, object before, object after.
 WriteListener = Callable[[Kind, str, StoreObject | None, StoreObject | None], None]
 
@@ -25,7 +28,7 @@ class Workspace:
         transaction: where the writes go in the end.
         term: of the leader; stands in the statuses that it writes.
         ids: for new objects.
-        room: how many objects the step may still touch.
+        room: how many objects the step may touch; fewer if they are large.
         on_write: told of every write at once.
     """
 
@@ -34,6 +37,7 @@ class Workspace:
     ) -> None:
         self._transaction = transaction
         self._room = room
+        self._size_bytes = 0
         self._on_write = on_write
         self._tables: dict[Kind, Table] = {}
         self._removed: dict[Kind, set[str]] = {}
@@ -87,6 +91,10 @@ class Workspace:
         before: Any = self.get(kind, item.id)
         if before is None:
             self._created.add((kind, item.id))
+        if (kind, item.id) not in self.touched:
+            self._size_bytes += item.ByteSize()
+            if self._size_bytes > defaults.BATCH_BYTES:
+                self._room = min(self._room, len(self.touched) + 1 + _SPARE_OBJECTS)
         self.touched[(kind, item.id)] = None
         self._tables.setdefault(kind, Table(kind)).put(item)
         self._on_write(kind, item.id, before, item)

@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 
 from orch_proto.defaults import (
+    ENTRY_BYTES,
     KEEP_ENTRIES,
     MIB,
     RAFT_ELECTION_MS,
     RAFT_HEARTBEAT_MS,
     SNAPSHOT_INTERVAL_ENTRIES,
-    TRANSACTION_BYTES,
 )
 
 #: Periods of the core's clock in one heartbeat: the election timer is drawn at this grain.
@@ -37,7 +37,7 @@ class EngineOptions:
         max_inbox_bytes: data in them.
     """
 
-    max_proposal_bytes: int = TRANSACTION_BYTES
+    max_proposal_bytes: int = ENTRY_BYTES
     max_batch_bytes: int = 4 * MIB
     max_batch_entries: int = 1024
     max_waiting_proposals: int = 4096

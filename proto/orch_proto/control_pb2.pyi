@@ -473,8 +473,17 @@ class ListRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     FILTERS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    PAGED_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    BRIEF_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     stale: _builtins.bool
+    paged: _builtins.bool
+    """Answer in pages. An object that exists from the first page to the last is listed exactly once."""
+    page_token: _builtins.str
+    """The next_page_token of the previous page."""
+    brief: _builtins.bool
+    """Omit the data of configs, and the environment, command, labels and annotations of tasks' containers."""
     @_builtins.property
     def filters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]: ...
     def __init__(
@@ -483,10 +492,13 @@ class ListRequest(_message.Message):
         kind: _types_pb2.ObjectKind.ValueType = ...,
         filters: _abc.Iterable[Global___Filter] | None = ...,
         stale: _builtins.bool = ...,
+        paged: _builtins.bool = ...,
+        page_token: _builtins.str = ...,
+        brief: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "kind", b"kind", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "filters", b"filters", "kind", b"kind", "page_token", b"page_token", "paged", b"paged", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -496,8 +508,11 @@ Global___ListRequest: _TypeAlias = ListRequest  # noqa: Y015
 class ListResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty on the last page."""
     index: _builtins.int
     """Index up to which the answer is current."""
     @_builtins.property
@@ -505,12 +520,13 @@ class ListResponse(_message.Message):
     def __init__(
         self,
         *,
+        next_page_token: _builtins.str = ...,
         objects: _abc.Iterable[_objects_pb2.Object] | None = ...,
         index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "objects", b"objects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "next_page_token", b"next_page_token", "objects", b"objects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -789,8 +805,11 @@ class WatchRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    BRIEF_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
     FILTERS_FIELD_NUMBER: _builtins.int
+    brief: _builtins.bool
+    """As in ListRequest."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.ObjectKind.ValueType]:
         """Empty: all kinds."""
@@ -800,12 +819,13 @@ class WatchRequest(_message.Message):
     def __init__(
         self,
         *,
+        brief: _builtins.bool = ...,
         kinds: _abc.Iterable[_types_pb2.ObjectKind.ValueType] | None = ...,
         filters: _abc.Iterable[Global___Filter] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "kinds", b"kinds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "filters", b"filters", "kinds", b"kinds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

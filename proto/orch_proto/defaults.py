@@ -172,7 +172,7 @@ TEMPLATE_INSERTED_BYTES: Final = _integer(
     _G, "text that templates insert", 2 * MIB, "bytes", "limit", "per service, secret or config; it is held in memory"
 )
 NODE_CLAIMS_BYTES: Final = _integer(
-    _G, "volume claims of a node", 256 * KIB, "bytes", "limit", "about 6,000; the node must fit into a transaction"
+    _G, "volume claims of a node", 256 * KIB, "bytes", "limit", "about 6,000; the node fits into one log entry"
 )
 SERVICE_CLAIMS_BYTES: Final = _integer(
     _G, "volume claims of a service on a node", 64 * KIB, "bytes", "limit", "leaves room for other services"
@@ -180,9 +180,26 @@ SERVICE_CLAIMS_BYTES: Final = _integer(
 STACK_HISTORY: Final = _integer(
     _G, "versions kept of a stack", 10, "count", "limit", "enough to go back a week of deploys"
 )
-MESSAGE_BYTES: Final = _integer(_G, "largest gRPC message", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's")
+STACK_HISTORY_BYTES: Final = _integer(
+    _G, "earlier versions of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"
+)
+SPEC_BYTES: Final = _integer(_G, "specification of one object", MIB, "bytes", "limit", "every task holds a copy")
+STACK_BYTES: Final = _integer(
+    _G, "stack with its configs and secrets", 16 * MIB, "bytes", "limit", "a deploy is one transaction"
+)
+MESSAGE_BYTES: Final = _integer(
+    _G, "gRPC message of Raft, assignments or joining", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's"
+)
+REQUEST_BYTES: Final = _integer(_G, "gRPC request", 20 * MIB, "bytes", "limit", "the largest stack and its source")
+RESPONSE_BYTES: Final = _integer(_G, "gRPC response", 128 * MIB, "bytes", "limit", "plans, and answers of all nodes")
+LIST_PAGE_BYTES: Final = _integer(_G, "page of a list", 3 * MIB, "bytes", "limit", "below gRPC's default limit")
+ENTRY_BYTES: Final = _integer(_G, "Raft log entry", 1_572_864, "bytes", "limit", "Swarm's 1.5 MiB")
+BATCH_BYTES: Final = _integer(_G, "batch of a split write", MIB, "bytes", "limit", "fits into one log entry")
+STATUS_TEXT_LENGTH: Final = _integer(
+    _G, "characters in a task's message or error", 16_384, "count", "limit", "the middle of longer text is omitted"
+)
 TRANSACTION_BYTES: Final = _integer(
-    _G, "largest transaction", 1_572_864, "bytes", "limit", "Swarm's 1.5 MiB: one raft entry"
+    _G, "largest transaction", 80 * MIB, "bytes", "limit", "an update of the largest stack, with what it replaces"
 )
 TRANSACTION_CHANGES: Final = _integer(_G, "changes in a batch", 200, "count", "limit", "Swarm's")
 STACK_FILE_BYTES: Final = _integer(_G, "stack file", 5 * MIB, "bytes", "limit", "larger is no stack file")

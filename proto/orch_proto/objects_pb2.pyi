@@ -1250,19 +1250,25 @@ class StoreSnapshotHeader(_message.Message):
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     OBJECT_COUNT_FIELD_NUMBER: _builtins.int
+    FRAGMENTS_FIELD_NUMBER: _builtins.int
     schema_version: _builtins.int
     applied_index: _builtins.int
     object_count: _builtins.int
+    @_builtins.property
+    def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The fragments so far of a transaction that spans several log entries."""
+
     def __init__(
         self,
         *,
         schema_version: _builtins.int = ...,
         applied_index: _builtins.int = ...,
         object_count: _builtins.int = ...,
+        fragments: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "object_count", b"object_count", "schema_version", b"schema_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fragments", b"fragments", "object_count", b"object_count", "schema_version", b"schema_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

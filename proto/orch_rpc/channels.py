@@ -11,14 +11,14 @@ from orch_proto import defaults
 
 #: Options that both ends share. Keepalive notices a peer that froze; a unix socket notices one that died by itself.
 COMMON_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
-    ("grpc.max_receive_message_length", defaults.MESSAGE_BYTES),
-    ("grpc.max_send_message_length", defaults.MESSAGE_BYTES),
     ("grpc.keepalive_time_ms", defaults.RPC_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", defaults.NODE_CALL_TIMEOUT_MS),
 )
 #: Options of every client.
 CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     *COMMON_OPTIONS,
+    ("grpc.max_receive_message_length", defaults.RESPONSE_BYTES),
+    ("grpc.max_send_message_length", defaults.REQUEST_BYTES),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", defaults.AGENT_BACKOFF_FIRST_MS),
     ("grpc.min_reconnect_backoff_ms", defaults.AGENT_BACKOFF_FIRST_MS),

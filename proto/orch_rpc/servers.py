@@ -31,6 +31,7 @@ else:
 _log = logs.get("rpc")
 _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *COMMON_OPTIONS,
+    ("grpc.max_send_message_length", defaults.RESPONSE_BYTES),
     ("grpc.so_reuseport", 0),
     # Clients keep idle streams alive: their pings are wanted, not an attack.
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
@@ -166,6 +167,7 @@ def new_server(
     *,
     interceptors: Sequence[_Interceptor] = (),
     most_calls: int | None = None,
+    max_request_bytes: int = defaults.REQUEST_BYTES,
 ) -> grpc.aio.Server:
     """A server with orch's options and error mapping; add servicers, then `start_on_unix_socket` or `start_on_tls`.
 
@@ -173,10 +175,11 @@ def new_server(
         observer: told of each call.
         interceptors: what else stands before the servicers; their `OrchError`s are mapped too.
         most_calls: calls that it serves at once; more are refused.
+        max_request_bytes: the largest message that it accepts.
     """
     return grpc.aio.server(
         interceptors=[ErrorInterceptor(observer), *interceptors],
-        options=list(_SERVER_OPTIONS),
+        options=[*_SERVER_OPTIONS, ("grpc.max_receive_message_length", max_request_bytes)],
         maximum_concurrent_rpcs=most_calls,
     )
 

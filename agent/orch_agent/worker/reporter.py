@@ -7,11 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
+from itertools import islice
+from typing import TypeVar
 
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
+from orch_proto.batching import by_size
+
+_T = TypeVar("_T")
 
 
 class StatusReporter:
@@ -33,7 +38,7 @@ class StatusReporter:
 
     def report(self, task_id: str, status: types.TaskStatus) -> None:
         """Takes a status to be sent."""
-        self._waiting[task_id] = status
+        self._waiting[task_id] = _shortened(status)
         self._changed.set()
 
     def report_made(self, replacement: dispatcher.Replacement) -> None:
@@ -74,10 +79,13 @@ class StatusReporter:
             self._changed.clear()
             await self._changed.wait()
         self._batch += 1
-        made = dict(list(self._made.items())[: defaults.STATUS_BATCH_ITEMS])
+        replacements = _first_batch(self._made.values(), lambda one: one.ByteSize() + self._size_of(one.replaces))
+        made = {one.task_id: one for one in replacements}
         # What a new task replaces is told of in the same batch: only an ended task can be replaced.
         first = {one.replaces: self._waiting[one.replaces] for one in made.values() if one.replaces in self._waiting}
-        chosen = dict(list({**first, **self._waiting}.items())[: defaults.STATUS_BATCH_ITEMS])
+        # The leader would drop the status of a task that it has not been told of.
+        ready = (task_id for task_id in {**first, **self._waiting} if task_id in made or task_id not in self._made)
+        chosen = first | {task_id: self._waiting[task_id] for task_id in _first_batch(ready, self._size_of)}
         for task_id in chosen:
             del self._waiting[task_id]
         for task_id in made:
@@ -89,3 +97,24 @@ class StatusReporter:
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
             replacements=made.values(),
         )
+
+    def _size_of(self, task_id: str) -> int:
+        return self._waiting[task_id].ByteSize() if task_id in self._waiting else 0
+
+
+def _first_batch(items: Iterable[_T], size_of: Callable[[_T], int]) -> list[_T]:
+    return next(by_size(islice(items, defaults.STATUS_BATCH_ITEMS), size_of), [])
+
+
+def _shortened(status: types.TaskStatus) -> types.TaskStatus:
+    """Returns the status with bounded text: an error may quote a command or a path of any length."""
+    if max(len(status.message), len(status.error)) <= defaults.STATUS_TEXT_LENGTH:
+        return status
+    short = types.TaskStatus()
+    short.CopyFrom(status)
+    half = (defaults.STATUS_TEXT_LENGTH - 1) // 2
+    short.message, short.error = (
+        text if len(text) <= defaults.STATUS_TEXT_LENGTH else f"{text[:half]}…{text[-half:]}"
+        for text in (status.message, status.error)
+    )
+    return short

@@ -351,7 +351,7 @@ class Worker:
         while True:
             await asyncio.sleep(defaults.RECONCILE_INTERVAL_MS / 1000)
             try:
-                containers = (await self._around.runtime.link.call("list"))["containers"]
+                containers = (await self._around.runtime.link.call("list", {"brief": True}))["containers"]
                 now = {str(container["id"]) for container in containers}
                 unowned = {
                     container_id

@@ -110,10 +110,10 @@ class Operations:
     ) -> None:
         self._answer(connection, seq, self.engine.get(message.get("id")).public())
 
-    def _list(
-        self, connection: Connection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
+    def _list(self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]) -> None:
         containers = [container.public() for container in self.engine.containers.values()]
+        if message.get("brief"):  # annotations are user data, and may add up to more than a packet
+            containers = [{**container, "annotations": {}} for container in containers]
         self._answer(connection, seq, {"containers": containers})
 
     def _attach(

@@ -68,6 +68,10 @@ class Connection:
         if self.closed:
             return
         data = json.dumps(message, separators=(",", ":")).encode()
+        if len(data) > names.MAX_MESSAGE_BYTES:
+            why = f"the answer has {len(data)} bytes and the limit is {names.MAX_MESSAGE_BYTES} bytes"
+            self.send({"seq": message.get("seq"), "error": {"kind": ProtocolFailure.kind, "message": why}})
+            return
         if not self._waiting:
             try:
                 self._socket.send(data)

@@ -37,10 +37,17 @@ def content(item: Object) -> Message:
 
 
 async def fetch(stub: ControlAsyncStub, kind: ObjectKind.ValueType, filters: Sequence[Filter] = ()) -> list[Message]:
-    """All objects of a kind that match."""
-    with calling(f"list the {kind_word(kind)}s"):
-        answer = await stub.List(ListRequest(kind=kind, filters=filters), timeout=CALL_TIMEOUT_S)
-    return [content(item) for item in answer.objects]
+    """Returns all objects of a kind that match. Tasks and configs are brief (see `ListRequest`); `get` has all."""
+    items: list[Message] = []
+    token = ""
+    while True:
+        request = ListRequest(kind=kind, filters=filters, paged=True, page_token=token, brief=True)
+        with calling(f"list the {kind_word(kind)}s"):
+            answer = await stub.List(request, timeout=CALL_TIMEOUT_S)
+        items += map(content, answer.objects)
+        token = answer.next_page_token
+        if not token:
+            return items
 
 
 async def get(stub: ControlAsyncStub, kind: ObjectKind.ValueType, reference: str) -> Message:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2 import ApplyStackRequest, ApplyStackResponse, ObjectChange
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-SOURCE_BYTES: Final = 256 * 1024  # of the stack's own transaction, which has 1.5 MiB for all
+SOURCE_BYTES: Final = 256 * 1024  # a longer stack file is not sent for the history
 APPLY_TIMEOUT_S: Final = 30.0  # the manager asks the nodes for images, then writes
 LOG_LINES: Final = 10
 
@@ -154,7 +154,12 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
 
 def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
     from orch_proto.control_pb2 import ApplyStackRequest
+    from orch_proto.size_limits import stack_size_problems
+    from orch_rpc.errors import InvalidArgument
 
+    # The manager checks this too, but a much larger request would not reach it.
+    for problem in stack_size_problems(stack.spec):
+        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "correct the stack file, then repeat")
     source = stack.source if len(stack.source.encode()) <= SOURCE_BYTES else "# too large to be kept"
     return ApplyStackRequest(
         spec=stack.spec,

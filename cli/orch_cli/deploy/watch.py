@@ -129,7 +129,7 @@ async def follow(
 
 
 def _request(filters: Sequence[Filter]) -> WatchRequest:
-    return WatchRequest(kinds=[OBJECT_KIND_STACK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK], filters=filters)
+    return WatchRequest(kinds=[OBJECT_KIND_STACK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK], filters=filters, brief=True)
 
 
 async def read_current(stub: ControlAsyncStub, name: str, filters: Sequence[Filter]) -> StackState | None:

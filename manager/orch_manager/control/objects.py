@@ -47,6 +47,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
+from orch_proto.size_limits import spec_size_problems
 from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc import logs
@@ -374,6 +375,7 @@ def _refuse_without_address(what: str, check: Callable[[], None]) -> None:
 
 def _check(label: str, spec: Any, what: str) -> None:
     problems = list(_CHECKS[label](spec)) if label in _CHECKS else []
+    problems += spec_size_problems(spec)
     if label in ("secret", "config") and not spec.data:
         # An update of the labels carries no content.
         problems = [problem for problem in problems if problem != "it has no content"]

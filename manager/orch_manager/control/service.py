@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any, Final
 
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
+from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import Objects
-from orch_manager.control.queries import kind_of, predicate, public, resolve
+from orch_manager.control.queries import kind_of, public, resolve
 from orch_manager.control.stacks.service import Stacks
 from orch_manager.control.streams import Streams
 from orch_manager.control.volume_claims import drop_claims
@@ -20,6 +22,7 @@ from orch_manager.faults import told_as
 from orch_manager.store.store import Store
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
+from orch_proto.batching import by_size
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
 from orch_proto.objects_pb2 import Node
@@ -107,10 +110,7 @@ class ControlService(ControlServicer):
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Objects of a kind."""
         await self._barrier(stale=request.stale or is_stale(context))
-        matches = predicate(self._store, request.filters)
-        items: list[Any] = [item for item in self._store.all(kind_of(request.kind)) if matches(item)]
-        items.sort(key=lambda item: (item.meta.created_at_unix_ms, item.id))
-        return control.ListResponse(objects=[public(item) for item in items], index=self._store.index)
+        return list_objects(self._store, request)
 
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Makes one object."""
@@ -179,7 +179,10 @@ class ControlService(ControlServicer):
         if removed_from := [answer.node_id for answer in answers if answer.result.HasField("volume_remove")]:
             volume = request.call.volume_remove.name
             with told_as(f"cannot record the removal of volume {volume}"):
-                await self._store.update(lambda tx: drop_claims(tx, volume, removed_from), reason="remove volume")
+                for batch in by_size(removed_from, partial(self._store.size_of, Node)):
+                    await self._store.update(
+                        partial(drop_claims, volume=volume, node_ids=batch), reason="remove volume"
+                    )
         return control.CallNodesResponse(answers=answers)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:

@@ -28,6 +28,7 @@ from orch_proto.placeholders import inserted_label_bytes
 from orch_proto.published_ports import exclude, names_interface, place_of, ports_clash
 from orch_proto.registries import login_name, stack_of
 from orch_proto.routes import Subnet
+from orch_proto.size_limits import spec_size_problems, stack_size_problems
 from orch_proto.specs_pb2 import (
     ClusterSpec,
     ConfigSpec,
@@ -71,6 +72,7 @@ def stack(spec: StackSpec) -> Problems:
             f"'{spec.name}' is no name for a stack: lower-case letters, digits, _ and -, "
             f"at most {defaults.STACK_NAME_LENGTH}, beginning with a letter or digit"
         )
+    yield from stack_size_problems(spec)
     parts: tuple[tuple[str, Any, Any], ...] = (
         ("service", spec.services, service),
         ("network", spec.networks, network),
@@ -82,7 +84,9 @@ def stack(spec: StackSpec) -> Problems:
         names = [item.annotations.name for item in items]
         yield from (f"{label} {name} is there twice" for name in _twice(names))
         for item in items:
-            yield from (f"{label} {item.annotations.name}: {problem}" for problem in check(item))
+            yield from (
+                f"{label} {item.annotations.name}: {problem}" for problem in (*spec_size_problems(item), *check(item))
+            )
     yield from _published_twice(spec.services)
     yield from _dependencies(spec)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-from orch_manager.control.queries import kind_of, predicate, public
+from orch_manager.control.listing import view_of
+from orch_manager.control.queries import kind_of, predicate
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
@@ -37,7 +38,9 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     with events:
         index = store.index
         for item in present:
-            yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT, object=public(item), index=index)
+            yield WatchEvent(
+                action=WatchAction.WATCH_ACTION_SNAPSHOT, object=view_of(item, brief=request.brief), index=index
+            )
         yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT_END, index=index)
         async for event in events:
             if isinstance(event, Resync):
@@ -45,5 +48,7 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
             item_now = event.new or event.old
             # An object's stack may be gone by now: what it matched before tells as well.
             if item_now is not None and (matches(item_now) or (event.old is not None and matches(event.old))):
-                yield WatchEvent(action=_ACTIONS[event.action], object=public(item_now), index=event.index)
+                yield WatchEvent(
+                    action=_ACTIONS[event.action], object=view_of(item_now, brief=request.brief), index=event.index
+                )
     raise Unavailable("cannot go on watching", "the manager stops", "watch anew")

@@ -21,6 +21,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_proto import defaults
+from orch_proto.batching import by_size
 from orch_proto.dispatcher_pb2 import LetGo, ManagerMessage
 from orch_proto.objects_pb2 import (
     NODE_STOP_REASON_LEAVE,
@@ -246,6 +247,9 @@ class Hub:
 
     def _write_ready(self, transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
         """Writes what the node says; or, when another has its data-path address, only that. Returns this reason."""
+        if description.ByteSize() > defaults.SPEC_BYTES:
+            why = f"its description exceeds the limit of {defaults.SPEC_BYTES} bytes"
+            raise FailedPrecondition(f"cannot attach node {node_id}", why, "give it fewer labels and generic resources")
         node = transaction.edit(Node, node_id)
         before = node.SerializeToString(deterministic=True)
         why = why_taken(transaction, node_id, description.data_path_address)
@@ -299,8 +303,10 @@ class Hub:
         while True:
             now_s = self.clock.monotonic_s()
             late = self.liveness.overdue(now_s)
-            if late:
-                await self._mark_down(late, why=f"no heartbeat for {self.liveness.grace_ms / 1000:g} s", reconnect=True)
+            for batch in by_size(late, lambda node_id: self.store.size_of(Node, node_id)):
+                await self._mark_down(
+                    batch, why=f"no heartbeat for {self.liveness.grace_ms / 1000:g} s", reconnect=True
+                )
             due_s = self.liveness.next_due_s()
             self._liveness_changed.clear()
             wait_s = None if due_s is None else max(0.01, due_s - self.clock.monotonic_s())

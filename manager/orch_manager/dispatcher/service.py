@@ -21,10 +21,12 @@ from orch_proto.dispatcher_pb2 import (
     AssignmentChange,
     HeartbeatAck,
     ManagerMessage,
+    Replacement,
     SessionEnd,
     SessionOpened,
     StatusAck,
     StatusBatch,
+    TaskStatusUpdate,
 )
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer
 from orch_proto.objects_pb2 import Cluster, Node
@@ -136,8 +138,7 @@ class _Stream:
         return ack
 
     async def _write_statuses(self) -> None:
-        """Writes batches, those that wait together as one transaction, and acknowledges them once committed."""
-        node_id, store = self._session.node_id, self._hub.store
+        """Writes the waiting batches, and acknowledges them once all their parts are committed."""
         while True:
             batches = [await self._batches.get()]
             while not self._batches.empty() and len(batches) < _WAITING_BATCHES:
@@ -146,19 +147,24 @@ class _Stream:
                 statuses.to_leader_time(batch, self._hub.clock.unix_ms())
             updates = [update for batch in batches for update in batch.updates]
             made = [replacement for batch in batches for replacement in batch.replacements]
-            with told_as("cannot write the node's statuses"):
-                taken = await store.update(
-                    partial(statuses.take, node_id=node_id, replacements=made, updates=updates, term=store.term),
-                    reason="task statuses",
-                )
-            if taken.dropped:
-                self._hub.dropped_statuses.update(taken.dropped)
-                _log.debug("statuses dropped", node=node_id, reasons=dict(taken.dropped))
-            if made:
-                _log.info("tasks made by their node", node=node_id, count=len(made), refused=len(taken.refused))
-                self._session.refuse_tasks(taken.refused)
+            for part in statuses.split(self._hub.store, made, updates):
+                await self._commit_statuses(*part)
             for batch in batches:
                 self._session.send(ManagerMessage(status_ack=StatusAck(batch=batch.batch)))
+
+    async def _commit_statuses(self, made: list[Replacement], updates: list[TaskStatusUpdate]) -> None:
+        node_id, store = self._session.node_id, self._hub.store
+        with told_as("cannot write the node's statuses"):
+            taken = await store.update(
+                partial(statuses.take, node_id=node_id, replacements=made, updates=updates, term=store.term),
+                reason="task statuses",
+            )
+        if taken.dropped:
+            self._hub.dropped_statuses.update(taken.dropped)
+            _log.debug("statuses dropped", node=node_id, reasons=dict(taken.dropped))
+        if made:
+            _log.info("tasks made by their node", node=node_id, count=len(made), refused=len(taken.refused))
+            self._session.refuse_tasks(taken.refused)
 
     # ---- down ----------------------------------------------------------------------------------------
 

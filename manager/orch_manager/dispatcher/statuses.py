@@ -7,13 +7,15 @@ other task runs in the slot: it is made from the task that it replaces, of which
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from orch_manager import tasks as states
 from orch_manager.clock import ID_LENGTH
+from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults, generic_resources, restart
+from orch_proto.batching import by_size
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import TaskStatus
@@ -53,7 +55,7 @@ def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
         return "older than what is known"
     if after != before and states.has_ended(task):
         return "the task has ended already"
-    return ""
+    return "too large" if update.status.ByteSize() > defaults.BATCH_BYTES else ""
 
 
 def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUpdate], term: int) -> Counter[str]:
@@ -150,6 +152,29 @@ class Taken:
 
     dropped: Counter[str] = field(default_factory=Counter)
     refused: list[str] = field(default_factory=list)
+
+
+def split(
+    store: Store, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
+) -> Iterator[tuple[list[Replacement], list[TaskStatusUpdate]]]:
+    """Splits a report into parts for `take`, by the size of the tasks that each part rewrites.
+
+    A replacement stays with the status of the task that it replaces, and comes before its own status.
+    """
+    latest = {update.task_id: update for update in updates}
+    new_sizes: dict[str, int] = {}
+    items: list[tuple[Replacement | None, TaskStatusUpdate | None, int]] = []
+
+    def task_bytes(task_id: str) -> int:
+        return store.size_of(Task, task_id) or new_sizes.get(task_id, 0)
+
+    for each in replacements:
+        new_sizes[each.task_id] = size_bytes = task_bytes(each.replaces)
+        # The old task is written twice and the new one once.
+        items.append((each, latest.pop(each.replaces, None), 3 * size_bytes))
+    items += [(None, update, task_bytes(update.task_id) + update.ByteSize()) for update in latest.values()]
+    for part in by_size(items, lambda item: item[2]):
+        yield [made for made, _, _ in part if made is not None], [update for _, update, _ in part if update is not None]
 
 
 def take(

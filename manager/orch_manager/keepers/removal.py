@@ -60,9 +60,25 @@ class Removal:
         self._drop_superseded(workspace)
         self._drop_networks(workspace)
         for stack in workspace.all(Stack):
-            if stack.pending_delete and not workspace.find(Service, stack_id=stack.id):
+            if not stack.pending_delete:
+                continue
+            if services := workspace.find(Service, stack_id=stack.id):
+                self._mark_services(workspace, services)
+            else:
                 self._remove_rest(workspace, stack)
         return None
+
+    def _mark_services(self, workspace: Workspace, services: list[Service]) -> None:
+        """Marks the services of a removed stack that did not fit into the transaction that began the removal."""
+        for service in services:
+            if service.pending_delete:
+                continue
+            if not workspace.may_touch(Service, service.id):
+                self._dirty = True
+                return
+            edited = workspace.edit(service)
+            edited.pending_delete = True
+            workspace.put(edited)
 
     def _drop_networks(self, workspace: Workspace) -> None:
         """Deletes the networks that are to go and that no service names, and no task from before an update is in."""
@@ -91,8 +107,10 @@ class Removal:
             previous = set().union(*(referenced_ids(each.previous_spec.task) for each in workspace.all(Service)))
             for item in old:
                 for_rollback = item.id in previous and PRUNED_LABEL not in item.spec.annotations.labels
-                if item.id in users or for_rollback or not workspace.may_touch(kind, item.id):
+                if item.id in users or for_rollback:
                     left = True
+                elif not workspace.may_touch(kind, item.id):
+                    left = self._dirty = True
                 else:
                     workspace.delete(kind, item.id)
         self._superseded = left
@@ -111,10 +129,13 @@ class Removal:
                     continue
                 workspace.delete(kind, item.id)
         for volume in workspace.find(Volume, stack_id=stack.id):
+            if not workspace.has_room():
+                self._dirty = True
+                return
             freed = workspace.edit(volume)
             freed.stack_id = ""
             workspace.put(freed)
-        if not kept and workspace.has_room():
+        if not kept:
             workspace.delete(Stack, stack.id)
 
 

@@ -13,6 +13,7 @@ from orch_manager.scheduler.placing import place
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task
 
 
@@ -87,13 +88,18 @@ class Scheduler:
         """Places what waits, as far as the step has room."""
         self._now_ms = workspace.now_ms
         chosen: list[Task] = []
+        added_bytes = 0
         for task_id in list(self._pending):
+            is_touched = (Task, task_id) in workspace.touched
+            if added_bytes > defaults.BATCH_BYTES and not is_touched:
+                break
             if not workspace.has_room(len(chosen) + 1) and not workspace.may_touch(Task, task_id):
                 break
             del self._pending[task_id]
             task = workspace.get(Task, task_id)
             if task is not None:
                 chosen.append(task)
+                added_bytes += 0 if is_touched else task.ByteSize()
         if not chosen:
             return None
         started = time.perf_counter()

@@ -69,7 +69,7 @@ class OutOfDate(TransactionError):
 
 
 class TransactionTooLarge(TransactionError):
-    """One transaction's changes are over the bound on an entry of the log."""
+    """One transaction's changes exceed the size limit."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(

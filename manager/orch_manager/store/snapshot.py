@@ -9,14 +9,15 @@ from google.protobuf.message import DecodeError
 from orch_manager.store.errors import SnapshotUnreadable
 from orch_manager.store.schema import SCHEMA_VERSION, StoreObject, unwrap, wrap
 from orch_manager.store.tables import State
+from orch_proto.defaults import TRANSACTION_BYTES
 from orch_proto.objects_pb2 import Object, StoreSnapshotHeader
 
 _LENGTH = struct.Struct(">I")
-#: An object is at most one transaction, which is bounded far below this.
-_MAX_OBJECT_BYTES = 16 * 1024 * 1024
+#: An object, or the fragments in the header, are at most one transaction.
+_MAX_OBJECT_BYTES = TRANSACTION_BYTES
 
 
-def snapshot_writer(state: State, applied_index: int) -> Callable[[BinaryIO], None]:
+def snapshot_writer(state: State, applied_index: int, fragments: Sequence[bytes] = ()) -> Callable[[BinaryIO], None]:
     """Take a view of the state now; return what writes it out, which may run in another thread.
 
     Objects are never edited, so a list of them is a consistent view.
@@ -25,7 +26,7 @@ def snapshot_writer(state: State, applied_index: int) -> Callable[[BinaryIO], No
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(
-            schema_version=SCHEMA_VERSION, applied_index=applied_index, object_count=len(items)
+            schema_version=SCHEMA_VERSION, applied_index=applied_index, object_count=len(items), fragments=fragments
         )
         _put(stream, header.SerializeToString())
         for item in items:
@@ -36,8 +37,8 @@ def snapshot_writer(state: State, applied_index: int) -> Callable[[BinaryIO], No
     return write
 
 
-def read_snapshot(stream: BinaryIO) -> tuple[int, Sequence[StoreObject]]:
-    """Read a snapshot: the index it was taken at, and its objects.
+def read_snapshot(stream: BinaryIO) -> tuple[StoreSnapshotHeader, Sequence[StoreObject]]:
+    """Read a snapshot: its header and its objects.
 
     Raises:
         SnapshotUnreadable: it is of a newer version, or incomplete.
@@ -53,7 +54,7 @@ def read_snapshot(stream: BinaryIO) -> tuple[int, Sequence[StoreObject]]:
         raise SnapshotUnreadable(str(error)) from error
     if stream.read(1):
         raise SnapshotUnreadable(f"bytes follow its {header.object_count} objects")
-    return header.applied_index, items
+    return header, items
 
 
 def _put(stream: BinaryIO, data: bytes) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, BinaryIO, TypeVar
 
+from orch_manager.store import fragments
 from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
 from orch_manager.store.schema import Kind, T
@@ -21,7 +22,13 @@ from orch_manager.store.tables import Reader, State
 from orch_manager.store.transaction import Overlay, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import note_write
-from orch_proto.defaults import PROPOSAL_TIMEOUT_MS, TRANSACTION_BYTES, TRANSACTION_CHANGES, WATCH_QUEUE_EVENTS
+from orch_proto.defaults import (
+    ENTRY_BYTES,
+    PROPOSAL_TIMEOUT_MS,
+    TRANSACTION_BYTES,
+    TRANSACTION_CHANGES,
+    WATCH_QUEUE_EVENTS,
+)
 from orch_raft.engine import Engine, StateMachine
 from orch_raft.errors import EngineStopped, NotLeader, OutcomeUnknown, ProposalError
 from orch_rpc import logs
@@ -99,6 +106,7 @@ class Store:
         self._verify = verify
         self._state = State(verify=verify)
         self._index = 0
+        self._reassembler = fragments.Reassembler()
         self._feed = ChangeFeed()
         self._waiting: deque[_Update] = deque()
         self._work = asyncio.Event()
@@ -156,6 +164,11 @@ class Store:
     def all(self, kind: type[T]) -> list[T]:
         """Every object of a kind. Shared with all readers: not to be edited."""
         return self._state.all(kind)
+
+    def size_of(self, kind: type[T], object_id: str) -> int:
+        """Returns the bytes that writing an object takes; 0 if it does not exist."""
+        item = self._state.get(kind, object_id)
+        return 0 if item is None else item.ByteSize()
 
     def counts(self) -> dict[Kind, int]:
         """Number of objects of each kind."""
@@ -267,6 +280,8 @@ class Store:
             if not update.done.done() and not self._run(update, batch, Transaction(overlay, now_unix_ms)):
                 break
             self._waiting.popleft()
+            if batch.size_bytes >= ENTRY_BYTES:
+                break
         return batch
 
     def _run(self, update: _Update, batch: _Batch, transaction: Transaction) -> bool:
@@ -290,7 +305,7 @@ class Store:
             transaction.roll_back()
             batch.answer(update, None, error)
             return True
-        if batch.size_bytes + size_bytes > TRANSACTION_BYTES:
+        if batch.transactions and batch.size_bytes + size_bytes > ENTRY_BYTES:
             return False  # the overlay ends with the batch, and these changes with it
         update.result = result
         batch.updates.append(update)
@@ -302,7 +317,7 @@ class Store:
     async def _commit(self, batch: _Batch) -> None:
         """Propose a batch and tell its writers what became of it."""
         try:
-            applied = await self.engine.propose(encode_entry(batch.transactions), timeout_s=PROPOSAL_TIMEOUT_MS / 1000)
+            applied = await fragments.propose(self.engine, encode_entry(batch.transactions))
         except ProposalError as error:
             for update in batch.updates:
                 _fail(update, error)
@@ -353,7 +368,7 @@ class Store:
         del term
         outcomes: list[TransactionError | None] = []
         events: list[Event] = []
-        for changes in decode_entry(data):
+        for changes in decode_entry(self._reassembler.add(data, self._index)):
             made = apply_transaction(self._state, changes, index)
             if isinstance(made, TransactionError):
                 outcomes.append(made)
@@ -366,17 +381,19 @@ class Store:
 
     def snapshot(self) -> Callable[[BinaryIO], None]:
         """A view of the state now, to be written out in another thread."""
-        return snapshot_writer(self._state, self._index)
+        return snapshot_writer(self._state, self._index, self._reassembler.fragments)
 
     def restore(self, stream: BinaryIO) -> Callable[[], None]:
         """Read a snapshot, in another thread; return what puts it in the place of the state."""
-        index, items = read_snapshot(stream)
+        header, items = read_snapshot(stream)
+        index = header.applied_index
         state = State(verify=self._verify)
         for item in items:
             state.put(item)
 
         def install() -> None:
             self._state = state
+            self._reassembler = fragments.Reassembler(header.fragments)
             self._index = index
             self._feed.resync(index)
 

@@ -8,11 +8,14 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.network_sync import NetworkSync
 from orch_agent.packets import PacketLink
+from unit.agent.test_network_sync import HERE
 
 Answer = Callable[[dict[str, object]], dict[str, object] | None]
 
@@ -122,3 +125,38 @@ def test_nobody_there_is_an_error_in_time(tmp_path: Path) -> None:
         running.cancel()
 
     asyncio.run(scenario())
+
+
+def test_an_oversized_request_is_refused_and_the_link_stays(tmp_path: Path) -> None:
+    """The process could not read its sequence number, so the caller would wait for ever."""
+    link = PacketLink("test", tmp_path / "s", max_request_bytes=1000)
+    server = Server(link.path, lambda _request: {"ok": {}})
+
+    async def scenario() -> None:
+        with pytest.raises(LinkRefused, match="the limit is 1000 bytes"):
+            await link.call("echo", {"value": "x" * 1000})
+        await link.call("echo")
+        assert server.connections == 1
+
+    asyncio.run(with_link(server, link, scenario))
+
+
+def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> None:
+    """What cannot be set at once is patched in afterwards."""
+    link = PacketLink("test", tmp_path / "s", max_request_bytes=1000)
+    items = [{"id": str(number), "padding": "x" * 200} for number in range(20)]
+    received: list[object] = []
+
+    def answer(request: dict[str, Any]) -> dict[str, object]:
+        received.extend(request.get("ports", ()))
+        received.extend(request[key] for key in ("port", "service") if key in request)
+        return {"ok": {}}
+
+    async def scenario() -> None:
+        await link.call("status")
+        sync = NetworkSync(link, HERE, list)
+        await sync._set_ports(items)
+        await sync._tell_services("n", items)
+        assert received == items * 2
+
+    asyncio.run(with_link(Server(link.path, answer), link, scenario))

@@ -68,3 +68,22 @@ def test_a_lost_session_loses_no_status() -> None:
         }
 
     asyncio.run(scenario())
+
+
+def test_long_errors_arrive_in_bounded_batches() -> None:
+    """Every status is sent, and a shortened error keeps its end, which holds the reason."""
+
+    async def scenario() -> None:
+        reporter = StatusReporter()
+        waiting = {str(number) for number in range(300)}
+        for task_id in waiting:
+            reporter.report(task_id, types.TaskStatus(error="x" * 100_000 + ": name too long"))
+        while waiting:
+            batch = await asyncio.wait_for(reporter.next_batch(), 10)
+            assert batch.ByteSize() < 2 << 20
+            for update in batch.updates:
+                assert update.status.error.endswith("name too long")
+                waiting.remove(update.task_id)
+            reporter.acknowledged(batch.batch)
+
+    asyncio.run(scenario())

@@ -164,7 +164,8 @@ def test_a_damaged_snapshot_is_refused(cut: int) -> None:
     stream = io.BytesIO()
     snapshot_writer(state, 7)(stream)
     whole = stream.getvalue()
-    index, items = read_snapshot(io.BytesIO(whole))
+    header, items = read_snapshot(io.BytesIO(whole))
+    index = header.applied_index
     assert (index, len(items)) == (7, 5)
     with pytest.raises(SnapshotUnreadable):
         read_snapshot(io.BytesIO(whole[: cut % len(whole)]))

@@ -263,12 +263,12 @@ def test_a_large_transaction_stays_whole(bench: StoreBench) -> None:
 
 
 def test_a_transaction_over_the_limit_is_refused(bench: StoreBench) -> None:
-    """A transaction over 1.5 MiB is refused with its size and the limit, and what comes after it is written."""
+    """A transaction over 80 MiB is refused with its size and the limit, and what comes after it is written."""
 
     async def body(store: Store) -> None:
         big = Config(id="c1")
-        big.spec.data = bytes(1_600_000)
-        with pytest.raises(TransactionTooLarge, match="the limit is 1572864 bytes"):
+        big.spec.data = bytes(80 << 20)
+        with pytest.raises(TransactionTooLarge, match="the limit is 83886080 bytes"):
             await store.update(create(big), reason="test")
         await store.update(create(Config(id="c1")), reason="test")
 

@@ -32,6 +32,7 @@ from orch_manager.registry_logins import refuse_login
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
 from orch_proto import defaults
+from orch_proto.batching import by_size
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
 from orch_proto.modes import is_job
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
@@ -162,6 +163,7 @@ class Deployer:
             return
         stack = copy_of(self._stack)
         history = [stack.current, *stack.history][: defaults.STACK_HISTORY - 1]
+        history = next(by_size(history, StackVersion.ByteSize, defaults.STACK_HISTORY_BYTES))
         kept = [StackVersion.FromString(each.SerializeToString()) for each in history]
         del stack.history[:]
         stack.history.extend(kept)

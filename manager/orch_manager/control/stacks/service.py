@@ -17,6 +17,7 @@ from orch_manager.registry_logins import login_for
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
+from orch_proto import defaults
 from orch_proto.control_pb2 import (
     ApplyStackRequest,
     ApplyStackResponse,
@@ -115,8 +116,10 @@ class Stacks:
             if not found:
                 raise NotFound(what, "there is no stack of this name", "look at them: orch stack ls")
             answer = RemoveStackResponse(stack_id=found[0].id)
+            free_bytes = defaults.STACK_BYTES  # the control loops mark the services that do not fit
             for service in transaction.find(Service, stack_id=found[0].id):
-                if not service.pending_delete:
+                if not service.pending_delete and free_bytes > 0:
+                    free_bytes -= service.ByteSize()
                     edited = transaction.edit(Service, service.id)
                     edited.pending_delete = True
                     transaction.update(edited)

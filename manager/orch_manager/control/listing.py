@@ -1,0 +1,67 @@
+"""`Control.List`: the objects of a kind, oldest first, whole or in pages."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from orch_manager.control.queries import kind_of, predicate, public
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.store import Store
+from orch_proto import defaults
+from orch_proto.batching import by_size
+from orch_proto.control_pb2 import ListRequest, ListResponse
+from orch_proto.objects_pb2 import Object
+from orch_rpc.errors import InvalidArgument, ResourceExhausted
+
+_TOKEN: Final = re.compile(r"([0-9]{1,19}):(.+)")
+
+
+def list_objects(store: Store, request: ListRequest) -> ListResponse:
+    """Answers a request. A page token is a position in the order, so any manager can serve the next page.
+
+    Raises:
+        InvalidArgument: a filter or the page token is not valid.
+        ResourceExhausted: the list needs several messages, and the caller did not ask for pages.
+    """
+    matches = predicate(store, request.filters)
+    after = _parse_token(request.page_token)
+    items: list[Any] = [item for item in store.all(kind_of(request.kind)) if matches(item) and _position(item) > after]
+    items.sort(key=_position)
+    limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
+    shown = (view_of(item, brief=request.brief) for item in items)
+    page: list[Object] = next(by_size(shown, Object.ByteSize, limit_bytes), [])
+    response = ListResponse(objects=page, index=store.index)
+    if len(page) < len(items):
+        if not request.paged:
+            why = f"they exceed the limit of {limit_bytes} bytes for one response"
+            raise ResourceExhausted("cannot list the objects", why, "set `paged` in the request, or add a filter")
+        response.next_page_token = "{}:{}".format(*_position(items[len(page) - 1]))
+    return response
+
+
+def view_of(item: StoreObject, *, brief: bool) -> Object:
+    """Returns the public view of an object; see `ListRequest.brief` for what a brief one omits."""
+    shown = public(item)
+    if not brief or not (shown.HasField("task") or shown.HasField("config")):
+        return shown
+    if shown.HasField("config"):
+        shown.config.spec.ClearField("data")
+    else:
+        for name in ("env", "entrypoint", "args", "labels", "oci_annotations"):
+            shown.task.spec.container.ClearField(name)
+    # A message keeps the memory of cleared fields for as long as it lives.
+    return Object.FromString(shown.SerializeToString())
+
+
+def _position(item: StoreObject) -> tuple[int, str]:
+    return item.meta.created_at_unix_ms, item.id
+
+
+def _parse_token(token: str) -> tuple[int, str]:
+    if not token:
+        return -1, ""
+    match = _TOKEN.fullmatch(token)
+    if match is None:
+        raise InvalidArgument("cannot list the objects", "the page token is not valid", "start again without one")
+    return int(match[1]), match[2]

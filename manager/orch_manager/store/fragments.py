@@ -1,0 +1,66 @@
+"""Carries a transaction that is too large for one log entry in several, and keeps it atomic.
+
+Every member collects the fragments and applies the transaction with the last one. Each fragment names the index of the
+one before it. Any other entry in between, such as the first write of a new leader, discards what was collected.
+"""
+
+import struct
+from collections.abc import Sequence
+
+from orch_proto.defaults import BATCH_BYTES, ENTRY_BYTES, PROPOSAL_TIMEOUT_MS
+from orch_raft.engine import Applied, Engine
+from orch_raft.errors import OutcomeUnknown
+
+#: An ordinary entry starts with a length, which is never this large.
+_MARKER = b"\xff\xff\xff\xff"
+#: The marker, the index of the previous fragment (0 in the first), and whether this is the last.
+_HEADER = struct.Struct(">4sQ?")
+_TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
+
+
+async def propose(engine: Engine, data: bytes) -> Applied:
+    """Commits encoded transactions, in fragments if necessary, and returns the outcome of the last entry.
+
+    Raises:
+        ProposalError: see `Engine.propose`.
+    """
+    if len(data) <= ENTRY_BYTES:
+        return await engine.propose(data, timeout_s=_TIMEOUT_S)
+    previous_index = 0
+    for start in range(0, len(data), BATCH_BYTES):
+        end = start + BATCH_BYTES
+        header = _HEADER.pack(_MARKER, previous_index, end >= len(data))
+        applied = await engine.propose(header + data[start:end], timeout_s=_TIMEOUT_S)
+        previous_index = applied.index
+    if not applied.result:
+        raise OutcomeUnknown("another leader interrupted the write")
+    return applied
+
+
+class Reassembler:
+    """Joins fragments as they are applied."""
+
+    def __init__(self, fragments: Sequence[bytes] = ()) -> None:
+        #: Of the unfinished transaction. They are replicated state, so snapshots include them.
+        self.fragments = tuple(fragments)
+
+    def add(self, entry: bytes, last_index: int) -> bytes:
+        """Returns the encoded transactions that an entry completes; empty if there are none.
+
+        Args:
+            entry: the data of a log entry.
+            last_index: the index of the entry that the store applied before it.
+        """
+        collected, self.fragments = self.fragments, ()
+        if not entry.startswith(_MARKER):
+            return entry
+        _, previous_index, is_last = _HEADER.unpack_from(entry)
+        if not previous_index:
+            collected = ()
+        elif previous_index != last_index or not collected:
+            return b""
+        collected += (entry[_HEADER.size :],)
+        if is_last:
+            return b"".join(collected)
+        self.fragments = collected
+        return b""

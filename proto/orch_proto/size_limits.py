@@ -1,0 +1,28 @@
+"""Size limits of specifications. They keep every object small enough to be written and sent to a node."""
+
+from collections.abc import Iterator
+
+from google.protobuf.message import Message
+
+from orch_proto import defaults
+from orch_proto.specs_pb2 import ConfigSpec, SecretSpec, StackSpec
+
+
+def spec_size_problems(spec: Message) -> Iterator[str]:
+    """Yields a problem if one object's specification is too large. Secret and config data have limits of their own."""
+    size_bytes = spec.ByteSize() - (len(spec.data) if isinstance(spec, SecretSpec | ConfigSpec) else 0)
+    if size_bytes > defaults.SPEC_BYTES:
+        yield (
+            f"its specification has {size_bytes} bytes and the limit is {defaults.SPEC_BYTES // defaults.MIB} MiB: "
+            "move large values into configs"
+        )
+
+
+def stack_size_problems(spec: StackSpec) -> Iterator[str]:
+    """Yields a problem if a stack, including the data of its secrets and configs, is too large."""
+    size_bytes = spec.ByteSize()
+    if size_bytes > defaults.STACK_BYTES:
+        yield (
+            f"the stack has {size_bytes} bytes and the limit is {defaults.STACK_BYTES // defaults.MIB} MiB: "
+            "split it, or create large configs with `orch config create` and declare them external"
+        )

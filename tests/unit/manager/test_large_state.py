@@ -1,0 +1,95 @@
+"""Large stacks, reports and lists, against a real manager process."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_cli.commands.common import fetch
+from orch_proto import defaults
+from orch_proto.control_pb2 import ApplyStackRequest, ListRequest, RemoveStackRequest
+from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import (
+    OBJECT_KIND_CONFIG,
+    OBJECT_KIND_SERVICE,
+    OBJECT_KIND_STACK,
+    OBJECT_KIND_TASK,
+    TASK_STATE_FAILED,
+)
+from orch_rpc.errors import InvalidArgument, rpc_errors
+from simulation.wire_agent import ManagerProcess, web_stack
+from unit.manager.test_manager_process import attached, with_manager
+
+
+def with_configs(count: int) -> StackSpec:
+    spec = web_stack(0)
+    for number in range(count):
+        spec.configs.add(data=bytes(1_000_000)).annotations.name = f"shop_{number}"
+    return spec
+
+
+def with_environment(replicas: int, size_bytes: int) -> StackSpec:
+    spec = web_stack(replicas)
+    spec.services[0].task.container.env.append("A=" + "x" * size_bytes)
+    return spec
+
+
+def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
+    """After a reboot a node reports all its tasks at once, and gets their replacements."""
+
+    async def story(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent, asyncio.timeout(50):
+            await agent.control.ApplyStack(ApplyStackRequest(spec=with_environment(16, 120_000)))
+            before = {task.id for task in await agent.until(16)}
+            await agent.say(*((task_id, TASK_STATE_FAILED) for task_id in before))
+            while before & {task.id for task in await agent.until(16)}:
+                agent.told.clear()
+                await agent.told.wait()
+            assert sum(task.ByteSize() for task in await fetch(agent.control, OBJECT_KIND_TASK)) < 120_000
+
+    with_manager(tmp_path, story)
+
+
+def test_large_stacks_deploy_and_oversized_ones_change_nothing(tmp_path: Path) -> None:
+    """Plan and deploy both name the limit. Configs beyond one log entry are stored and listed."""
+
+    async def story(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent:
+            await agent.control.ApplyStack(ApplyStackRequest(spec=with_configs(6)))
+            for spec, limit in ((with_configs(17), "16 MiB"), (with_environment(1, defaults.SPEC_BYTES), "1 MiB")):
+                for call in (agent.control.PlanStack, agent.control.ApplyStack):
+                    with pytest.raises(InvalidArgument, match=f"the limit is {limit}"), rpc_errors():
+                        await call(ApplyStackRequest(spec=spec))
+            listed = await agent.control.List(ListRequest(kind=OBJECT_KIND_CONFIG))
+            assert [len(each.config.spec.data) for each in listed.objects] == [1_000_000] * 6
+
+    with_manager(tmp_path, story)
+
+
+def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Path) -> None:
+    """Its history is trimmed, each service is on exactly one page, and the removal reaches all of them."""
+
+    async def story(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent, asyncio.timeout(50):
+            template = with_environment(0, 1_000_000).services[0]
+            template.ClearField("endpoint")
+            for version in range(3):
+                spec = web_stack(0)
+                for number in range(6):
+                    template.annotations.name = f"shop_{version}-{number}"
+                    spec.services.append(template)
+                await agent.control.ApplyStack(ApplyStackRequest(spec=spec))
+            stacks: Any = await fetch(agent.control, OBJECT_KIND_STACK)
+            assert [version.number for version in stacks[0].history] == [2]
+            page = await agent.control.List(ListRequest(kind=OBJECT_KIND_SERVICE, paged=True))
+            assert page.ByteSize() < defaults.MESSAGE_BYTES
+            services: Any = await fetch(agent.control, OBJECT_KIND_SERVICE)
+            assert len(services) == len({service.id for service in services}) == 19
+            await agent.control.RemoveStack(RemoveStackRequest(name="shop"))
+            while await fetch(agent.control, OBJECT_KIND_STACK):  # noqa: ASYNC110 - polls another process
+                await asyncio.sleep(0.1)
+
+    with_manager(tmp_path, story)
