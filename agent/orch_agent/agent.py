@@ -97,6 +97,10 @@ class NodeEvents(Protocol):
     def certificate_ends_unix_ms(self) -> int:
         """When the node's certificate ends."""
 
+    @property
+    def is_manager(self) -> bool:
+        """Whether this node runs a manager."""
+
     def node_changed(self, node: objects.Node) -> None:
         """The node's own object, as it is now."""
 
@@ -349,6 +353,10 @@ class Agent:
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
         """A manager named all managers."""
+        addresses = list(addresses)
+        if addresses and self._events.is_manager:
+            # Right after an address change, the cluster still lists this node's manager under the old address.
+            addresses.append(self._membership.advertise_address)
         if self._managers.learned(addresses):
             self._events.managers_changed(self._managers.addresses)
 

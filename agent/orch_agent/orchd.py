@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_agent import certificates, systemd_notify
+from orch_agent.address_change import AddressTracker
 from orch_agent.agent import Places
 from orch_agent.bootstrap import founding_objects
 from orch_agent.daemon_api import DaemonService
@@ -87,6 +88,7 @@ class Orchd:
         self.hostname = options.hostname
         self._options = options
         self._state = NodeStateFile(options.state_dir)
+        self._address_tracker = AddressTracker(options.state_dir)
         self._identities = IdentityStore(options.state_dir)
         self._places = Places(
             state_dir=options.state_dir,
@@ -138,7 +140,7 @@ class Orchd:
                     )
                 await self._until_manager_listens()
                 systemd_notify.notify("READY=1")
-                await self._stopping.wait()
+                await self._follow_address_until_stopped()
                 if self._member is not None:
                     await self._stop(self._member)
         finally:
@@ -336,8 +338,24 @@ class Orchd:
             return ""
         return f"orch cluster join --token {token} {membership.advertise_address}"
 
+    async def _follow_address_until_stopped(self) -> None:
+        """Restarts the agent and the manager when the host's address changes. Tasks keep running."""
+        while not self._stopping.is_set():
+            member, is_busy = self._member, self._membership_change.locked()
+            if member and not is_busy and self._address_tracker.updated(member.membership) != member.membership:
+                async with self._membership_change:
+                    await member.stop()
+                    await self._enter(member.membership, Beginning())
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), defaults.ADDRESS_CHECK_INTERVAL_MS / 1000)
+
     async def _enter(self, membership: Membership, beginning: Beginning) -> Member:
         options = self._options
+        previous, membership = membership, self._address_tracker.updated(membership)
+        if membership != previous:
+            log.info("node.address_changed", advertise=membership.host, data_path=membership.data_path_address)
+            with contextlib.suppress(OSError):  # on a full disk, the next start finds the same address again
+                self._state.save(membership)
         self._member = Member(
             membership,
             identities=self._identities,
@@ -345,8 +363,8 @@ class Orchd:
             options=NodeOptions(
                 hostname=options.hostname,
                 cgroup_parent=options.cgroup_parent,
-                metrics_address=options.metrics_address,
-                manager_metrics_address=options.manager_metrics_address,
+                metrics_address=self._address_tracker.translate(options.metrics_address),
+                manager_metrics_address=self._address_tracker.translate(options.manager_metrics_address),
                 log_level=options.log_level,
                 scope=options.scope,
             ),
@@ -374,6 +392,8 @@ class Orchd:
             )
 
     def _addresses(self, request: AddressRequest) -> NodeAddresses:
+        if self._member is None:
+            self._address_tracker.forget()
         found = node_addresses(
             request, advertise_default=self._options.advertise_address, listen_default=self._options.listen_address
         )

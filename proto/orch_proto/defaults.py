@@ -258,6 +258,9 @@ VNI_DOCTOR: Final = _integer(
     _G, "VXLAN identifier of examinations", (1 << 24) - 1, "count", "default", "no network gets it: orch doctor network"
 )
 DATA_PATH_PORT: Final = _integer(_G, "VXLAN port", 4789, "port", "default", "RFC 7348")
+ADDRESS_CHECK_INTERVAL_MS: Final = _integer(
+    _G, "check for a changed node address", 2_000, "ms", "default", "well within the heartbeat grace"
+)
 DATA_PATH_PORT_FIRST: Final = _integer(_G, "lowest VXLAN port", 1024, "port", "limit", "Swarm's")
 DATA_PATH_PORT_LAST: Final = _integer(_G, "highest VXLAN port", 49_151, "port", "limit", "Swarm's")
 DNS_TTL_S: Final = _integer(

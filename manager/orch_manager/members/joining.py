@@ -50,17 +50,21 @@ class Joining:
         return member is not None and member.address == str(self._address)
 
     def _managers(self) -> list[Address]:
-        known = [parse_address(each.address) for each in self._engine.status().members if each.address]
-        return [each for each in dict.fromkeys((*self._first, *known)) if each != self._address]
+        status = self._engine.status()
+        own = own_member(status)
+        known = [parse_address(each.address) for each in status.members if each.address and each != own]
+        others = [each for each in dict.fromkeys((*self._first, *known)) if each != self._address]
+        # A member whose address changed asks itself first: if it leads, the others cannot forward to it yet.
+        return others if own is None else [self._address, *others]
 
     async def run(self) -> None:
-        """Returns when this manager is a member under its address, and for one that is alone."""
+        """Returns when this manager is a member under its address, or has nobody to ask."""
         pause_s = _FIRST_PAUSE_S
         turn = 0
         while not self._is_done():
             managers = self._managers()
             if not managers:
-                return  # nobody to ask: a member that is alone keeps the address that it has
+                return
             address = managers[turn % len(managers)]
             turn += 1
             try:

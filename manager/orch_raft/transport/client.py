@@ -76,7 +76,8 @@ class GrpcTransport:
         self._encoder = Encoder()
         self._peers: dict[int, Peer] = {}
         self._members: dict[int, Member] = {}
-        #: Of senders that the membership does not name: a joiner has none yet.
+        #: Addresses that senders announced. They take precedence over the membership: a joiner has no membership
+        #: yet, and recording a member's new address may need that member's vote.
         self._heard_addresses: dict[int, str] = {}
         self._snapshots: dict[int, asyncio.Task[None]] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -91,12 +92,15 @@ class GrpcTransport:
     def set_members(self, members: Mapping[int, Member]) -> None:
         """See `Transport.set_members`."""
         loop = asyncio.get_running_loop()
+        for raft_id, recorded in members.items():
+            if raft_id in self._members and self._members[raft_id].address != recorded.address:
+                self._heard_addresses.pop(raft_id, None)
         self._members = dict(members)
         for raft_id, peer in list(self._peers.items()):
             member = members.get(raft_id)
             if member is None and members and raft_id not in self._farewells:
                 self._farewells[raft_id] = loop.call_later(_FAREWELL_S, self._forget, raft_id)
-            elif member is not None and member.address and member.address != peer.address:
+            elif member is not None and member.address and self._address_of(raft_id) != peer.address:
                 self._forget(raft_id)
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -121,7 +125,7 @@ class GrpcTransport:
         if address and self._heard_addresses.get(raft_id) != address:
             self._heard_addresses[raft_id] = address
             peer = self._peers.get(raft_id)
-            if peer is not None and raft_id not in self._members and peer.address != address:
+            if peer is not None and peer.address != self._address_of(raft_id):
                 self._forget(raft_id)
 
     async def close(self) -> None:
@@ -135,9 +139,14 @@ class GrpcTransport:
         peers, self._peers = self._peers, {}
         await asyncio.gather(*(peer.close() for peer in peers.values()), *self._closing)
 
+    def _address_of(self, raft_id: int) -> str:
+        heard, member = self._heard_addresses.get(raft_id, ""), self._members.get(raft_id)
+        if member is not None and member.address and (not heard or heard.startswith(("0.0.0.0:", "[::]:"))):
+            return member.address
+        return heard
+
     def _connect(self, raft_id: int) -> Peer | None:
-        member = self._members.get(raft_id)
-        address = (member.address if member else "") or self._heard_addresses.get(raft_id, "")
+        address = self._address_of(raft_id)
         if not address or self._closed:
             return None
         peer = self._peers[raft_id] = Peer(
