@@ -12,6 +12,7 @@ from orch_network.errors import KernelError
 from orch_network.features import node_features
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto.network_needs import WIREGUARD
 from orch_proto.platforms import normal_architecture
 from orch_proto.version import VERSION
@@ -76,6 +77,7 @@ def describe_node(
         ),
         engine=objects.EngineDescription(
             version=VERSION,
+            protocol_version=AGENT_PROTOCOL_VERSION,
             kernel=platform.release(),
             cgroup_version=cgroup_version(),
             storage_driver="overlay",

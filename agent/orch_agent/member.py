@@ -21,6 +21,7 @@ from orch_agent.manager_child import Beginning, ManagerChild, ManagerSettings
 from orch_agent.node_state import Membership, NodeStateFile
 from orch_agent.processes import network_command, proxy_command
 from orch_agent.systemd_scope import ContainerScope
+from orch_agent.upgrade import replace_outdated_network_processes
 from orch_network.limits import PROXY_WARD
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -136,6 +137,7 @@ class Member:
         if self.is_manager:
             # First, as it takes longest; the agent tries until it is there.
             self._start_manager(beginning)
+        await asyncio.to_thread(replace_outdated_network_processes, self._places.network_root)
         await self._start_keeper()
         self._lives = [
             self._group.create_task(self._watch_keeper(), name="keeper-watch"),

@@ -16,6 +16,9 @@ RESTART_FIRST_S = 0.05
 RESTART_LAST_S = 2.0
 STEADY_S = 10.0
 STOP_WAIT_S = 10.0
+# An old keeper starts new code with its old command lines: keep these names, and add no required option.
+NETWORK_MODULE = "orch_network.netd"
+PROXY_MODULE = "orch_network.proxy.main"
 
 
 def python_module(module: str, *arguments: str) -> list[str]:
@@ -94,9 +97,9 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
 
 def network_command(*, root: Path, node: str) -> list[str]:
     """Command line of the network process, which the keeper runs."""
-    return python_module("orch_network.netd", "--root", str(root), "--node", node)
+    return python_module(NETWORK_MODULE, "--root", str(root), "--node", node)
 
 
 def proxy_command(*, root: Path) -> list[str]:
     """Command line of the proxy, which the keeper runs while the network process wants it."""
-    return python_module("orch_network.proxy.main", str(root / PROXY_FOLDER))
+    return python_module(PROXY_MODULE, str(root / PROXY_FOLDER))

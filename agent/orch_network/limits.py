@@ -90,6 +90,8 @@ TASK_LINK_PREFIX: Final = "t-"
 """How the names of the routers' ends of tasks' links begin."""
 PROXY_FOLDER: Final = "proxy"
 """Where, below the network process' folder, the proxy finds what it is to do."""
+PROXY_DRAIN_S: Final = 3600.0
+"""How long a proxy that an upgrade has replaced keeps serving its established connections."""
 PROXY_WARD: Final = "proxy"
 """What the keeper calls the proxy."""
 

@@ -22,13 +22,16 @@ from orch_network.protocol import (
 )
 from orch_network.reconcile import reconcile
 from orch_network.status import stats, status
+from orch_network.version import installed_version
 
 _DONE = Answer({})
 
 
 def make_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
     """All operations by name. ``shutdown(remove)`` ends the process after its answer."""
-    return _network_operations(engine) | _service_operations(engine) | _node_operations(engine, shutdown)
+    version = Answer(dict(installed_version()))  # read now: the files may be replaced while this process runs
+    operations = _network_operations(engine) | _service_operations(engine) | _node_operations(engine, shutdown)
+    return operations | {protocol.OP_VERSION: lambda _message: version}
 
 
 def _network_operations(engine: Engine) -> dict[str, Operation]:

@@ -30,6 +30,7 @@ from orch_network.wire import Wire, read_wire
 OP_NETWORK_SET = "network_set"
 OP_NETWORK_REMOVE = "network_remove"
 OP_SUBNETS_SET = "subnets_set"
+OP_VERSION = "version"
 OP_ATTACH = "attach"
 OP_DETACH = "detach"
 OP_SERVICES_SET = "services_set"

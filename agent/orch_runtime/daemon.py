@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from orch_runtime import fdstore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import Unavailable
@@ -100,6 +101,18 @@ def _renew_supervisor(root: str, deadline: float) -> None:
         time.sleep(0.005)
 
 
+def _stop_incompatible_keeper(root: str, deadline: float) -> None:
+    """Stop a keeper that speaks another protocol version. Its containers keep running."""
+    old = _version(root) if keeper_runs(root) else None
+    if old is None or old.get("keeper_protocol", 1) == fdstore.PROTOCOL_VERSION:
+        return
+    os.kill(int(old["keeper_pid"]), signal.SIGTERM)
+    while keeper_runs(root):
+        if time.monotonic() > deadline:
+            raise Unavailable(f"the keeper of another version did not stop: kill process {old['keeper_pid']}")
+        time.sleep(0.005)
+
+
 def _version(root: str) -> Mapping[str, Any] | None:
     try:
         with RuntimeClient(f"{root}/{SOCKET_NAME}") as client:
@@ -125,6 +138,7 @@ def ensure_keeper(
         Unavailable: it does not answer in time; its log says why.
     """
     deadline = time.monotonic() + timeout_s
+    _stop_incompatible_keeper(root, deadline)
     if keeper_runs(root) and answers(root):
         _renew_supervisor(root, deadline)
         return

@@ -17,6 +17,11 @@ import socket
 
 MAX_MESSAGE_BYTES = 4096
 MAX_DESCRIPTORS = 8
+#: Covers these messages, the exit journal, and the command lines that the keeper runs. Raising it makes an upgrade
+#: replace the keeper, which may lose the exit codes of running containers. Prefer compatible changes.
+PROTOCOL_VERSION = 1
+#: The keeper states its version in this environment variable. A keeper that does not speaks version 1.
+PROTOCOL_VARIABLE = "ORCH_KEEPER_PROTOCOL"
 CHANNEL_FD = 3
 CHANNEL_VARIABLE = "ORCH_KEEPER_FD"
 

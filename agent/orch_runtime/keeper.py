@@ -119,6 +119,7 @@ class Keeper:
             os.set_inheritable(channel, True)
         process.close_range(fdstore.CHANNEL_FD + 1)
         environment = {**os.environ, fdstore.CHANNEL_VARIABLE: str(fdstore.CHANNEL_FD)}
+        environment[fdstore.PROTOCOL_VARIABLE] = str(fdstore.PROTOCOL_VERSION)
         os.execve(sealed_program(ward.argv[0]), ward.argv, environment)
 
     def _serve(self, ward: Ward, events: int) -> None:

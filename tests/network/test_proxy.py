@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.netlab import FRONT, ask, inside, task, until
+from orch_agent.upgrade import network_process_ids, replace_outdated_network_processes
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
+from orch_network.version import PROXY_VERSION_FILE
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -213,3 +215,23 @@ def test_a_port_of_a_network_without_ipv6_answers_at_it(node: Node) -> None:
     until(lambda: node.proxies() and node.is_open(8080))
     assert ask(node.lab.node_path, "::1", 8080)["name"] == "web"
     assert ask(node.lab.client_path, node.lab.NODE_ADDRESS, 8080)["client"] == node.lab.CLIENT_ADDRESS
+
+
+def test_an_outdated_proxy_drains_its_connections(node: Node) -> None:
+    """Only an outdated process is replaced. The old proxy serves its connections to their end, and then exits."""
+    node.publish()
+    root = Path(node.lab.root)
+    with server(node) as web, node.connect() as client:
+        web.settimeout(20)
+        with web.accept()[0] as accepted:
+            accepted.recv(28, socket.MSG_WAITALL)
+            before = network_process_ids(root)
+            replace_outdated_network_processes(root)
+            assert network_process_ids(root) == before
+            (root / "proxy" / PROXY_VERSION_FILE).write_text('{"protocol": 0}')
+            replace_outdated_network_processes(root)
+            with node.connect(), web.accept()[0]:
+                assert len(network_process_ids(root).items() - before.items()) == 1
+            accepted.sendall(b"still here")
+        assert read_all(client) == b"still here"
+    until(lambda: len(node.proxies()) == 1)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from orch_runtime import daemon
+from orch_runtime import daemon, fdstore
 from orch_runtime.supervisor.container import STATE_VERSION
 from runtime.runtime_node import RuntimeNode, wait_for
 
@@ -62,3 +62,16 @@ def test_an_upgrade_replaces_the_supervisor(own_node: RuntimeNode, monkeypatch: 
         assert client.state(plan["id"]).pid == pid
         os.kill(pid, 10)
         assert own_node.wait_exit(client, plan["id"]).exit_code == 23
+
+
+def test_an_incompatible_keeper_is_replaced(own_node: RuntimeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A keeper that speaks another protocol version is replaced, and its containers keep running."""
+    plan = own_node.plan(["sh", "-c", SCRIPT])
+    with own_node.client() as client:
+        pid = client.run(plan).pid
+    before = own_node.pids()
+    monkeypatch.setattr(fdstore, "PROTOCOL_VERSION", fdstore.PROTOCOL_VERSION + 1)
+    own_node.start()
+    assert own_node.pids()["keeper"] != before["keeper"]
+    with own_node.client() as client:
+        assert (client.state(plan["id"]).status, client.state(plan["id"]).pid) == ("running", pid)

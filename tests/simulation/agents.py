@@ -15,6 +15,7 @@ from orch_manager.dispatcher.hub import Hub
 from orch_manager.dispatcher.session import Session
 from orch_manager.store.errors import StoreError
 from orch_proto import defaults
+from orch_proto.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
@@ -66,7 +67,7 @@ class SimulatedAgent:
             hostname=node_id,
             platform=Platform(os="linux", architecture="amd64"),
             resources=Resources(nano_cpus=4_000_000_000, memory_bytes=memory_bytes),
-            engine=EngineDescription(version="simulation"),
+            engine=EngineDescription(version="simulation", protocol_version=AGENT_PROTOCOL_VERSION),
         )
         self._chance = chance
         self._local: dict[str, _Local] = {}

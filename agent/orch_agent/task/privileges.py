@@ -13,6 +13,7 @@ from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
 from orch_proto import objects_pb2 as objects
 from orch_proto import privileges
 from orch_proto import types_pb2 as types
+from orch_proto.compatibility import has_unknown_fields
 from orch_proto.placeholders import NodeFacts, expand
 
 
@@ -28,7 +29,7 @@ def check_policy(
         own_folders: where the daemon keeps its state, keys and sockets.
 
     Raises:
-        TaskFailure: naming the word that the policy lacks.
+        TaskFailure: naming the word that the policy lacks, or the container has settings of a newer version.
     """
     spec = task.spec.container
     asked = list(privileges.wanted(spec))
@@ -39,6 +40,11 @@ def check_policy(
             real = os.path.realpath(expand(mount.source, task, node))
             if privileges.is_sensitive(real, read_only=mount.read_only, more=own_folders):
                 asked.append(f"{privileges.BIND}{real}")
+    if has_unknown_fields(task.spec.container):
+        raise TaskFailure(
+            "the task uses settings that this node's version of orch does not know; upgrade the node",
+            types.FAILURE_REASON_START,
+        )
     refused = privileges.first_refused(asked, policies)
     if refused:
         raise TaskFailure(

@@ -2,15 +2,18 @@
 
 The keeper runs it while ports ask for it, in the node's network, and keeps its listening sockets: a restart costs the
 connections under way and refuses none. It ends by itself when no port is left and the last connection is over.
+SIGUSR1 makes it hand over to a new process without closing established connections.
 """
 
 # pathlib is not loaded in this small process
-# ruff: noqa: PTH103
+# ruff: noqa: PTH103, PTH110, PTH123
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import gc
+import json
 import os
 import resource
 import signal
@@ -22,11 +25,13 @@ from typing import Final
 from orch_network.errors import NetworkFailure
 from orch_network.keeper_store import KeeperStore
 from orch_network.kernel.inotify import watch_folder
+from orch_network.limits import PROXY_DRAIN_S
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
 from orch_network.proxy.header import header
 from orch_network.proxy.relay import Connection, Pipes
-from orch_network.proxy.wanted import ProxiedPort, read_ports
+from orch_network.proxy.wanted import FILE_NAME, ProxiedPort, read_ports
+from orch_network.version import PROXY_VERSION_FILE, installed_version
 
 MAX_CONNECTIONS: Final = 16_384
 """At a time; more wait in the listening sockets' queues."""
@@ -58,6 +63,7 @@ class Proxy:
         self._connections: set[Connection] = set()
         self._failing: set[str] = set()
         self._retries = False
+        self._is_draining = False
         self._is_full = False
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._limit = max(1, min(MAX_CONNECTIONS, (descriptors - _FDS_OF_OURS) // _FDS_PER_CONNECTION))
@@ -77,6 +83,10 @@ class Proxy:
 
     def update(self) -> None:
         """Listen at the ports that are wanted now."""
+        if self._is_draining:
+            if not os.path.exists(f"{self._folder}/{FILE_NAME}"):  # the node has left its cluster
+                self._loop.stop()
+            return
         wanted = {port.name: port for port in read_ports(self._folder)}
         for name in self._listeners.keys() - wanted.keys():
             listener = self._listeners.pop(name)
@@ -93,6 +103,21 @@ class Proxy:
             self._retries = True
             self._loop.after(_RETRY_S, self._try_again)
         self._end_if_idle()
+
+    def hand_over(self) -> None:
+        """Exit, so that the keeper starts a successor, and drain the established connections in a child process."""
+        if not self._connections or os.fork():
+            os._exit(0)
+        os.setsid()
+        self._is_draining = True
+        self._loop.forget(self._keeper.fileno())
+        for listener in self._listeners.values():
+            self._loop.forget(listener.socket.fileno())
+            listener.socket.close()
+        self._listeners.clear()
+        self._failing.clear()
+        self._loop.after(PROXY_DRAIN_S, self._loop.stop)
+        write_event(INFO, "proxy.draining", connections=len(self._connections))
 
     def _try_again(self) -> None:
         self._retries = False
@@ -186,6 +211,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     loop = Loop(lambda failure: write_event(ERROR, "proxy.error", why=f"{type(failure).__name__}: {failure}"))
     keeper = KeeperStore.from_environment(lambda failure: write_event(WARNING, "proxy.keeper_lost", why=failure))
     proxy = Proxy(folder, keeper, loop)
+    handover = os.eventfd(0)
+    signal.signal(signal.SIGUSR1, lambda _number, _frame: os.eventfd_write(handover, 1))
+
+    def hand_over(_events: int) -> None:
+        loop.forget(handover)
+        proxy.hand_over()
+
+    loop.watch(handover, hand_over)
+    # If this fails, the proxy merely counts as outdated.
+    with contextlib.suppress(OSError), open(f"{folder}/{PROXY_VERSION_FILE}", "w", encoding="ascii") as file:
+        json.dump(installed_version(), file)
     changes = watch_folder(folder)
 
     def look_again(_events: int) -> None:

@@ -22,6 +22,7 @@ from orch_network.fields import Fields
 from orch_network.keeper_store import KeeperStore
 from orch_network.protocol import PublishedPort, to_json
 from orch_network.router import Router
+from orch_network.version import PROXY_VERSION_FILE
 
 FILE_NAME = "ports.json"
 
@@ -129,8 +130,9 @@ class ProxyOrders:
         """Have no proxy, and leave nothing on disk."""
         self._keeper.rest_ward(limits.PROXY_WARD)
         self._told = None
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(f"{self._folder}/{FILE_NAME}")
+        for name in (FILE_NAME, PROXY_VERSION_FILE):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(f"{self._folder}/{name}")
         with contextlib.suppress(OSError):
             os.rmdir(self._folder)
 

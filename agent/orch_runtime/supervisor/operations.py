@@ -233,6 +233,7 @@ class Operations:
                 "code": self._code,
                 "pid": os.getpid(),
                 "keeper_pid": os.getppid(),
+                "keeper_protocol": int(os.environ.get(fdstore.PROTOCOL_VARIABLE, "1")),
                 "cgroup_version": engine.cgroups.version,
                 "containers": len(engine.containers),
                 "pool_hits": engine.pool.hits,

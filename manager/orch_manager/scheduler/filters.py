@@ -11,6 +11,7 @@ from orch_manager import tasks as states
 from orch_manager.scheduler.constraints import first_broken
 from orch_manager.scheduler.nodes import NodeInfo, host_ports
 from orch_proto import network_needs, privileges
+from orch_proto.compatibility import is_older_than, required_protocol
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.platforms import can_run, normal_architecture
 from orch_proto.published_ports import HostPort, ports_clash
@@ -36,6 +37,8 @@ class Demand:
     privileges: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     volume_plugin: str = ""
+    #: The lowest agent protocol version, and the feature that requires it.
+    protocol: tuple[int, str] = (0, "")
 
     @staticmethod
     def of(task: Task) -> Demand:
@@ -56,6 +59,7 @@ class Demand:
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.wanted(task.spec.container),
+            protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
         )
@@ -102,6 +106,12 @@ def _platform(demand: Demand, info: NodeInfo) -> str:
     return "unsupported platform"
 
 
+def _version(demand: Demand, info: NodeInfo) -> str:
+    version, feature = demand.protocol
+    is_too_old = version and is_older_than(info.node.description.engine, version)
+    return f"orch needs an upgrade for {feature}" if is_too_old else ""
+
+
 def _policy(demand: Demand, info: NodeInfo) -> str:
     refused = privileges.first_refused(demand.privileges, info.node.description.policies) if demand.privileges else ""
     return f"{refused} not allowed" if refused else ""
@@ -133,6 +143,7 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("plugin", _plugin),
     ("constraint", _constraints),
     ("platform", _platform),
+    ("version", _version),
     ("policy", _policy),
     ("network", _networks),
     ("host-port", _host_ports),

@@ -178,3 +178,11 @@ def test_the_nodes_namespaces() -> None:
     assert "hostname" not in config
     assert [mount["type"] for mount in config["mounts"] if mount["destination"] == "/dev/shm"] == ["bind"]
     assert config["linux"]["resources"]["devices"][-1] == {"allow": True, "type": "c", "major": 189, "access": "rw"}
+
+
+def test_settings_of_a_newer_version_are_rejected() -> None:
+    """An agent does not start a container with a field that it would ignore."""
+    task = Task()
+    task.spec.container.mounts.add().MergeFromString(b"\xc0\x3e\x01")  # field 1000
+    with pytest.raises(TaskFailure, match="upgrade the node"):
+        check_policy(task, (), NODE)

@@ -1,0 +1,25 @@
+"""The version that the network process and the proxy state, so that the agent can replace them after an upgrade."""
+
+# pathlib is not loaded in these small processes
+# ruff: noqa: PTH120, PTH123
+
+from __future__ import annotations
+
+import os
+import zlib
+from typing import Final
+
+PROTOCOL_VERSION: Final = 1
+#: The proxy has no control socket. It writes its version to this file in its folder.
+PROXY_VERSION_FILE: Final = "version.json"
+
+
+def installed_version() -> dict[str, int]:
+    """Returns the protocol version and a checksum of this package's path and source files as they are on disk now."""
+    package = os.path.dirname(__file__)
+    checksum = zlib.crc32(os.fsencode(package))
+    for path in sorted(f"{folder}/{name}" for folder, _, names in os.walk(package) for name in names):
+        if path.endswith(".py"):
+            with open(path, "rb") as file:
+                checksum = zlib.crc32(file.read(), checksum)
+    return {"protocol": PROTOCOL_VERSION, "code": checksum}

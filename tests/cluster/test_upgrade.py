@@ -1,0 +1,174 @@
+"""An in-place upgrade from the previous release to the working tree, one node at a time."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sysconfig
+import venv
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from cluster import playground_driver
+from cluster.conftest import build_test_image, standing
+from cluster.playground_driver import ORCH, Playground, own_subnet, task_processes, wait_for
+from orch_agent.upgrade import network_process_ids
+
+#: Move this forward with each release.
+PREVIOUS_RELEASE = "15074c6"
+REPOSITORY = Path(__file__).parents[2]
+SOURCE_FOLDERS = ("agent", "cli", "manager", "proto")
+STACK = """
+services:
+  web:
+    image: test:1
+    command: [sh, -c, "echo before; echo hello > /index.html; trap 'exit 23' USR1; httpd -f -h / & wait"]
+    ports: ["8080:80"]
+    stop_signal: KILL
+    x-orch: {stop_delay: 0s}
+    deploy: {replicas: 2, restart_policy: {delay: 0s}}
+  proxied:
+    image: test:1
+    ports: ["8081:80"]
+    stop_signal: KILL
+    x-orch: {stop_delay: 0s, proxy_protocol: v1}
+"""
+NEW_FEATURE = """
+services:
+  scratch:
+    image: test:1
+    stop_signal: KILL
+    volumes: ["scratch:/scratch"]
+    deploy: {placement: {constraints: [node.role == worker]}}
+volumes:
+  scratch: {driver_opts: {type: tmpfs, device: tmpfs}}
+networks:
+  default: {name: app_default, external: true}
+"""
+
+
+class Installation:
+    """A virtual environment with the previous release of orch, and the dependencies of the test environment."""
+
+    def __init__(self, folder: Path) -> None:
+        command = ["git", "-c", "safe.directory=*", "archive", PREVIOUS_RELEASE, *SOURCE_FOLDERS]
+        if not shutil.which("git") or not (REPOSITORY / ".git").exists():
+            pytest.skip("the previous release comes from the git history, and this is not a git checkout")
+        archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
+        if archive.returncode:
+            pytest.skip(f"commit {PREVIOUS_RELEASE} is missing: run git fetch --unshallow")
+        venv.create(folder, symlinks=True)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        for name in ("orch", "orchd"):
+            script = folder / "bin" / name
+            script.write_text(f"#!{folder}/bin/python\n{ORCH.with_name(name).read_text()}")
+            script.chmod(0o755)
+        self.orch = folder / "bin/orch"
+        self._paths = next(folder.glob("lib/*/site-packages")) / "orch.pth"
+        self.install(folder)
+
+    def install(self, tree: Path) -> None:
+        """Makes every process that starts from now on run the code of a source tree."""
+        folders = [str(package.parent) for package in tree.glob("*/orch_*") if package.is_dir()]
+        self._paths.write_text("\n".join([*folders, sysconfig.get_path("purelib")]))
+
+
+@contextmanager
+def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
+    """Requests the published port on every node while the body runs, and fails if one request does."""
+    done, opener = Event(), build_opener(ProxyHandler({}))
+
+    def request_all() -> bool:
+        for node in playground.nodes:
+            with opener.open(f"http://{node.address}:8080/", timeout=10) as response:
+                assert response.read() == b"hello\n"
+        return True
+
+    def is_serving() -> bool:
+        try:
+            return all(request_all() for _ in range(4))
+        except OSError:
+            return False
+
+    def repeat() -> None:
+        while not done.wait(0.05):
+            request_all()
+
+    wait_for(is_serving, "the published port on all nodes")
+    with ThreadPoolExecutor(1) as pool:
+        requests = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        requests.result()
+
+
+def restart(playground: Playground, node: int) -> None:
+    """Restarts orchd, and waits until all helper processes but the keeper have been replaced."""
+    run_dir = playground.place(node).run_dir
+
+    def helpers() -> set[int]:
+        found = {*network_process_ids(run_dir / "network").values(), playground.process("supervisor", node).pid}
+        return found if len(found) == 3 else set()
+
+    old, keeper = wait_for(helpers, "three helper processes"), playground.process("keeper", node)
+    daemon = playground.process("orchd", node)
+    os.kill(daemon.pid, signal.SIGTERM)
+    wait_for(lambda: not daemon.is_alive(), "the end of orchd")
+    playground.restart_daemon(node)
+    wait_for(lambda: len(helpers() - old) == 3, "a new supervisor, network process and proxy")
+    assert keeper.is_alive()
+
+
+@pytest.mark.timeout(240)
+def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tasks, traffic, logs, exec and exit codes survive an upgrade. New features wait for an upgraded node."""
+    installation = Installation(tmp_path / "installation")
+    monkeypatch.setattr(playground_driver, "ORCH", installation.orch)
+    playground = Playground(f"upgrade-{os.getpid()}", own_subnet(7), tmp_path, workers=1)
+    with standing(playground):
+        build_test_image(playground, Path(busybox))
+        playground.deploy("app", STACK, "--detach")
+        web = playground.wait_running("app_web", 2)
+        before = task_processes([*web, *playground.wait_running("app_proxied", 1)])
+
+        with uninterrupted_traffic(playground):
+            installation.install(REPOSITORY)
+            restart(playground, 1)
+            wait_for(lambda: playground.info().nodes_by_state["ready"] == 2, "both nodes")
+            playground.deploy("new", NEW_FEATURE, "--detach")
+            wait_for(
+                lambda: any("driver_opts" in str(task.status) for task in playground.tasks("new_scratch")),
+                "a task that waits for the upgrade of the worker",
+            )
+            restart(playground, 2)
+            (scratch,) = playground.wait_running("new_scratch", 1)
+
+        assert before.items() <= task_processes(playground.running()).items()
+        script = "grep -q '/scratch tmpfs' /proc/mounts && wget -qO- http://web/"
+        assert playground.orch("exec", scratch.id, "sh", "-c", script).stdout == "hello\n"
+        for task in web:
+            playground.orch("exec", task.id, "sh", "-c", "wget -qO- http://web/ > /proc/1/fd/1")
+
+        def has_all_lines() -> bool:
+            lines = playground.orch("logs", "app_web").stdout
+            return lines.count("before") == lines.count("hello") == 2
+
+        wait_for(has_all_lines, "log lines from before and after the upgrade")
+        for task in web:
+            os.kill(task.status.container.pid, signal.SIGUSR1)
+        wait_for(
+            lambda: [task.status.container.exit_code for task in playground.tasks("app_web")].count(23) == 2,
+            "the exit codes of the old containers",
+        )
+        playground.wait_running("app_web", 2)
+        assert playground.get(8080) == "hello\n"
