@@ -26,10 +26,11 @@ from orch_network.limits import PROXY_WARD
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc import logs
-from orch_rpc.certificates import CertificateRole
+from orch_rpc.certificates import CertificateRole, digests
 from orch_rpc.errors import Unavailable
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import ManagerChannels
+from orch_rpc.tokens import parse_token
 from orch_runtime.daemon import ensure_keeper, keeper_runs
 from orch_runtime.errors import RuntimeFailure
 
@@ -125,8 +126,7 @@ class Member:
         """Whether the node has a manager that does not accept connections yet, and is neither locked nor failed."""
         if self.manager is None or self.manager.why_not_running:
             return False
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
-            return probe.connect_ex(str(self.manager_socket)) != 0
+        return not _is_listening(self.manager_socket)
 
     # ---- life --------------------------------------------------------------------------------------
 
@@ -164,7 +164,7 @@ class Member:
                     failure or self.agent.last_error or f"nothing was heard of a manager in {READY_WAIT_S:g} s",
                     "look at orchd's log, and at orch node info in a moment",
                 )
-            if not seen and self.is_manager and self.manager_socket.exists():
+            if not seen and self.is_manager and _is_listening(self.manager_socket):
                 seen = True
                 self.agent.turn_to_managers_now()
             await asyncio.sleep(READY_POLL_S)
@@ -178,7 +178,7 @@ class Member:
             Unavailable: it does not in time, or refused to run.
         """
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
-        while not (self.manager is not None and self.manager.running and self.manager_socket.exists()):
+        while not (self.manager is not None and self.manager.running and _is_listening(self.manager_socket)):
             failure = self.manager.why_not_running if self.manager is not None else "this node is no manager any more"
             if failure or asyncio.get_running_loop().time() > deadline:
                 why = failure or f"it did not come up in {READY_WAIT_S:g} s"
@@ -186,6 +186,18 @@ class Member:
             await asyncio.sleep(READY_POLL_S)
         self.manager.has_begun()
         self.agent.turn_to_managers_now()
+
+    def may_rejoin(self, token: str) -> bool:
+        """Whether the node may join without leaving first.
+
+        It may if its certificate has expired, or if it is a worker without a session and the token is for its own
+        cluster, as after a restore at another address.
+        """
+        if self.has_expired:
+            return True
+        if self.is_manager or self.agent.session_connected:
+            return False
+        return parse_token(token).root_digest in digests(self.identity.roots_pem)
 
     async def ceases_to_be_manager(self) -> bool:
         """Whether this node is no manager any more, or not in a moment: its new certificate may be on its way."""
@@ -298,3 +310,9 @@ class Member:
             await asyncio.to_thread(self._ensure_keeper)
         except (RuntimeFailure, OSError, subprocess.SubprocessError) as error:
             log.warning("keeper.not_started", why=str(error))
+
+
+def _is_listening(path: Path) -> bool:
+    """Whether a Unix socket accepts connections. Its file proves nothing: a killed process leaves it behind."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        return probe.connect_ex(str(path)) == 0

@@ -180,7 +180,7 @@ class Orchd:
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
         """Joins the cluster that a token is for, in the role that it is for.
 
-        A node whose certificate has expired joins its own cluster again: it keeps its id, its tasks and its volumes.
+        A node that rejoins its own cluster (see `Member.may_rejoin`) keeps its id, its tasks and its volumes.
 
         Raises:
             FailedPrecondition: the node is in another cluster.
@@ -197,7 +197,7 @@ class Orchd:
                 )
             remote = parse_address(request.remote_address, "the address of the cluster's manager")
             previous = self._member
-            if previous is not None and not previous.has_expired:
+            if previous is not None and not previous.may_rejoin(request.token):
                 self._refuse_member("cannot join a cluster")
             addresses = self._addresses(request)
             joined = await certificates.join(
@@ -209,7 +209,10 @@ class Orchd:
             )
             identity = joined.identity
             if previous is not None:
-                membership = replace(previous.membership, managers=joined.managers)
+                # A node that the cluster does not know, because it joined after the backup, gets a new id.
+                membership = replace(
+                    previous.membership, node_id=identity.name, cluster_id=identity.cluster_id, managers=joined.managers
+                )
                 await previous.stop()
             else:
                 founded = addresses.membership(identity.name, identity.cluster_id)
@@ -388,7 +391,8 @@ class Orchd:
             raise FailedPrecondition(
                 what,
                 f"this node is in cluster {self._member.membership.cluster_id} already",
-                "look at it with orch cluster info, or leave it first with orch cluster leave",
+                "check it with orch node info, or leave first, which stops its tasks: orch cluster leave"
+                + (" (with --force if the other managers are gone)" if self._member.is_manager else ""),
             )
 
     def _addresses(self, request: AddressRequest) -> NodeAddresses:

@@ -15,7 +15,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from orch_manager import tasks as states
 from orch_manager.clock import Clock
-from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.members import quorum
 from orch_manager.members.view import members_of
 from orch_manager.store.schema import SCHEMA
@@ -45,12 +44,8 @@ class ManagerMetrics:
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes that a filter refused.", ["filter"], registry=self.registry
         )
-        self.failures = CounterMetric(
-            "orch_service_task_failures_total",
-            "Tasks that ended badly.",
-            ["stack", "service", "reason"],
-            registry=self.registry,
-        )
+        #: Failed tasks by service id and reason. `StateCollector` exports them, and drops removed services.
+        self.failures: Counter[tuple[str, str]] = Counter()
         self.proposals_failed = CounterMetric(
             "orch_raft_proposals_failed_total", "Writes that raised an error.", ["error"], registry=self.registry
         )
@@ -109,7 +104,7 @@ class ManagerMetrics:
     def task_failed(self, task: Task) -> None:
         """A task ended badly."""
         reason = FailureReason.Name(task.status.reason).removeprefix("FAILURE_REASON_").lower()
-        self.failures.labels(task.service_labels.get(NAMESPACE_LABEL, ""), task.service_name, reason).inc()
+        self.failures[task.service_id, reason] += 1
 
 
 class RaftObserver(Observer):
@@ -168,14 +163,25 @@ class StateCollector:
         version: of this software.
         node_id: this manager's node.
         dropped: statuses that were not believed, by reason.
+        failures: failed tasks, by service id and reason.
     """
 
-    def __init__(self, store: Store, *, clock: Clock, version: str, node_id: str, dropped: Counter[str]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        *,
+        clock: Clock,
+        version: str,
+        node_id: str,
+        dropped: Counter[str],
+        failures: Counter[tuple[str, str]],
+    ) -> None:
         self._store = store
         self._clock = clock
         self._version = version
         self._node_id = node_id
         self._dropped = dropped
+        self._failures = failures
 
     def describe(self) -> Iterable[Metric]:
         """Nothing beforehand: the store may not be there yet."""
@@ -189,6 +195,7 @@ class StateCollector:
         yield from self._nodes()
         yield from self._tasks()
         yield from self._services()
+        yield self._task_failures()
         yield from self._raft()
         objects = GaugeMetricFamily("orch_store_objects", "Objects in the store.", labels=["kind"])
         for kind, count in self._store.counts().items():
@@ -205,11 +212,15 @@ class StateCollector:
         one_hot = GaugeMetricFamily("orch_node_state", "1 for the state a node is in.", labels=["node", "state"])
         total = GaugeMetricFamily("orch_nodes", "Nodes by state.", labels=["state"])
         counted: Counter[str] = Counter(dict.fromkeys(_NODE_STATES, 0))
-        for node in self._store.all(Node):
+        nodes = self._store.all(Node)
+        names = Counter(node.description.hostname for node in nodes)
+        for node in nodes:
+            # A replaced host and its successor share a name, and Prometheus drops duplicate series.
+            name = node.description.hostname if names[node.description.hostname] == 1 else ""
             present = NodeState.Name(node.status.state).removeprefix("NODE_STATE_").lower()
             counted[present] += 1
             for state in _NODE_STATES:
-                one_hot.add_metric([node.description.hostname or node.id, state], float(state == present))
+                one_hot.add_metric([name or node.id, state], float(state == present))
         for state, count in counted.items():
             total.add_metric([state], count)
         yield one_hot
@@ -239,8 +250,9 @@ class StateCollector:
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
         reader: Reader = self._store
         for service in reader.all(Service):
-            stack = reader.get(Stack, service.stack_id)
-            named = [stack.annotations.name if stack is not None else "", service.spec.annotations.name]
+            if service.pending_delete:
+                continue  # its missing replicas must not raise an alert
+            named = self._labels_of(service)
             if is_job(service):
                 # A finished job has no running tasks; that must not look like missing replicas.
                 required.add_metric(named, wanted_tasks(service) or 0)
@@ -263,6 +275,22 @@ class StateCollector:
         yield updating
         yield required
         yield slots
+
+    def _labels_of(self, service: Service) -> list[str]:
+        stack = self._store.get(Stack, service.stack_id)
+        return [stack.annotations.name if stack is not None else "", service.spec.annotations.name]
+
+    def _task_failures(self) -> Metric:
+        family = CounterMetricFamily(
+            "orch_service_task_failures_total", "Tasks that failed.", labels=["stack", "service", "reason"]
+        )
+        for (service_id, reason), count in list(self._failures.items()):
+            service = self._store.get(Service, service_id)
+            if service is None or service.pending_delete:
+                del self._failures[service_id, reason]
+            else:
+                family.add_metric([*self._labels_of(service), reason], count)
+        return family
 
     def _raft(self) -> Iterator[Metric]:
         status = self._store.engine.status()

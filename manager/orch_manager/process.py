@@ -36,6 +36,7 @@ from orch_manager.members.changes import Changes
 from orch_manager.members.handler import MembershipHandler
 from orch_manager.members.joining import Joining
 from orch_manager.members.keeper import MemberKeeper
+from orch_manager.members.peers import Peers
 from orch_manager.members.roles import Roles
 from orch_manager.members.view import leads
 from orch_manager.metrics import ManagerMetrics, RaftObserver, StateCollector
@@ -48,8 +49,7 @@ from orch_manager.serving import SOCKET_NAME, Listening, Servers
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
-from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse
-from orch_proto.control_pb2_grpc import ControlStub, add_ControlServicer_to_server
+from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
 from orch_proto.objects_pb2 import Cluster, StoreChanges
 from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
@@ -59,9 +59,8 @@ from orch_raft.errors import RaftError
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc import logs
-from orch_rpc.addresses import Address, parse_address
+from orch_rpc.addresses import Address
 from orch_rpc.authorization import Authorization, Policy, current_call
-from orch_rpc.errors import rpc_errors
 from orch_rpc.identity import IdentitySource
 from orch_rpc.tls import ManagerChannels
 
@@ -150,7 +149,7 @@ class Manager:
                 clock=self._clock,
                 node_id=options.node_id,
                 version=options.version,
-                ask_leader=self._ask_leader if self._channels is not None else None,
+                peers=Peers(self._channels.get) if self._channels is not None else None,
             ),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
@@ -173,6 +172,7 @@ class Manager:
                     version=self._options.version,
                     node_id=self._options.node_id,
                     dropped=self.hub.dropped_statuses,
+                    failures=self.metrics.failures,
                 )
             )
             if self._options.founding is not None:
@@ -309,17 +309,6 @@ class Manager:
                         await engine.change_data_key()
                         _log.info("data key changed", node=self._options.node_id)
                 await signal.wait(_SEAL_CHECK_S)
-
-    async def _ask_leader(self, address: str) -> ClusterInfoResponse:
-        """How the cluster is, asked of the leader, for whoever asked here and was admitted."""
-        assert self._channels is not None
-        stub = ControlStub(self._channels.get(parse_address(address)))
-        with rpc_errors("ask the leader"):
-            return await stub.ClusterInfo(
-                ClusterInfoRequest(),
-                timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000,
-                metadata=current_call().caller.to_metadata(),
-            )
 
     # ---- leadership ----------------------------------------------------------------------------------
 

@@ -76,6 +76,7 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
     key = new_key()
     for each in (item for item in items if isinstance(item, Node)):
         each.ClearField("manager")
+        each.status.restored = True
         each.role = each.spec.desired_role = NodeRole.NODE_ROLE_WORKER
     node.role = node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.certificate.CopyFrom(issue_to_node(cluster, node, new_request(key, node.id), now_unix_ms))

@@ -355,6 +355,9 @@ RPC_TIMEOUT_MS: Final = _integer(
 LEADER_WAIT_MS: Final = _integer(
     _G, "wait for a leader", 5_000, "ms", "default", "an election takes less; then the caller is told that none leads"
 )
+MANAGER_PROBE_TIMEOUT_MS: Final = _integer(
+    _G, "probe of another manager", 2000, "ms", "limit", "`cluster info` must answer without a quorum"
+)
 NODE_CALL_TIMEOUT_MS: Final = _integer(_G, "question to a node", 5_000, "ms", "default", "Swarm's dispatcher time-out")
 CLIENT_PROBE_INTERVAL_MS: Final = _integer(
     _G, "silence before `orch` probes its manager", 500, "ms", "default", "a probe is one empty read"

@@ -400,6 +400,11 @@ def digest(certificate_pem: bytes) -> str:
     return parse(certificate_pem).fingerprint(hashes.SHA256()).hex()
 
 
+def digests(bundle_pem: bytes) -> set[str]:
+    """Returns the `digest` of every certificate in a bundle."""
+    return {digest(_to_pem(each)) for each in parse_all(bundle_pem)}
+
+
 def bundle_digest(bundle_pem: bytes) -> str:
     """One digest of a set of roots, whatever their order and the text around them."""
     together = hashes.Hash(hashes.SHA256())

@@ -122,6 +122,8 @@ def test_prometheus_sees_the_cluster_and_its_containers(clean: Playground, prome
     assert prometheus.query("orch_build_info")
 
     assert not unknown_series(prometheus), "rules, alerts and the dashboard use series that nobody exports"
+    clean.orch("stack", "rm", "seen")
+    wait_for(lambda: not prometheus.query('{stack="seen",job="orch-manager"}'), "no series of the removed stack")
 
 
 def unknown_series(prometheus: Prometheus) -> set[str]:

@@ -146,8 +146,12 @@ def _managers(info: ClusterInfoResponse) -> str:
     if learners:
         text += f" and {learners} catching up"
     away = sum(1 for member in voters if not member.reachable)
-    if away and info.leader_node_id:
+    if away:
         text += f" ({away} cannot be reached)"
+    if voters and (missing := away - (len(voters) - 1) // 2) > 0:
+        return f"{text}, no quorum: {missing} more must return"
+    if info.no_leader_for_ms:
+        return f"{text}, no leader elected"
     if away:
         return f"{text}, {info.tolerates or 'no'} more may be lost"
     return f"{text}, {info.tolerates or 'none'} may be lost"
@@ -155,7 +159,7 @@ def _managers(info: ClusterInfoResponse) -> str:
 
 def _standing(member: RaftMemberStatus) -> str:
     if member.leader:
-        return "Leader"
+        return "Leader" if member.reachable else "Leader, unreachable"
     reach = "Reachable" if member.reachable else "Unreachable"
     return f"{reach}, catching up" if member.learner else reach
 

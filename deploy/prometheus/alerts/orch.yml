@@ -82,7 +82,13 @@ groups:
           summary: "The certificate of the node at {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           action: "It should have been renewed long ago. orchd's log there says why not; once expired, the node joins again."
       - alert: OrchContainerOutOfMemory
-        expr: increase(container_oom_events_total[10m]) > 0
+        # The alert outlives the container, but not its service.
+        expr: >-
+          increase(container_oom_events_total[10m]) > 0
+          and on (container_label_com_docker_swarm_service_name) (
+            container_oom_events_total
+            or label_replace(orch_service_replicas_desired or orch_job_completions_desired,
+                             "container_label_com_docker_swarm_service_name", "$1", "service", "(.+)"))
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.name }} ran out of memory"

@@ -8,7 +8,11 @@ groups:
           max by (stack, service) (orch_service_replicas_desired)
           - max by (stack, service) (orch_service_replicas_running)
       - record: orch:service_task_failures:rate10m
-        expr: max by (stack, service) (sum by (instance, stack, service) (increase(orch_service_task_failures_total[10m])))
+        # A range outlives its series. The "and" drops removed services at once.
+        expr: >-
+          max by (stack, service) (sum by (instance, stack, service) (increase(orch_service_task_failures_total[10m])))
+          and on (stack, service)
+          (orch_service_task_failures_total or orch_service_replicas_desired or orch_job_completions_desired)
       - record: orch:service_cpu_cores:rate2m
         expr: >-
           sum by (container_label_com_docker_stack_namespace, container_label_com_docker_swarm_service_name)

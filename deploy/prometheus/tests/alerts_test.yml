@@ -72,3 +72,21 @@ tests:
         exp_samples:
           - labels: "{}"
             value: 1
+  - name: the alerts of a service end when it is removed
+    interval: 30s
+    input_series:
+      - series: 'orch_service_task_failures_total{stack="s", service="s_a", reason="oom", instance="m1"}'
+        values: "0+2x10 stale"
+      - series: 'orch_service_replicas_desired{stack="s", service="s_a", instance="m1"}'
+        values: "1x10 stale"
+      - series: 'container_oom_events_total{name="s_a.1", container_label_com_docker_swarm_service_name="s_a"}'
+        values: "0 1 stale"
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"OrchServiceCrashLoop|OrchContainerOutOfMemory"})
+        eval_time: 5m
+        exp_samples:
+          - labels: "{}"
+            value: 2
+      - expr: count(ALERTS{alertname=~"OrchServiceCrashLoop|OrchContainerOutOfMemory"})
+        eval_time: 7m
+        exp_samples: []

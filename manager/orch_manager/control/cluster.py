@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import io
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from orch_manager import tasks as states
@@ -14,7 +16,8 @@ from orch_manager.control.queries import public
 from orch_manager.control.unlocking import UnlockKeys
 from orch_manager.forwarding.leader import Leader
 from orch_manager.members import quorum
-from orch_manager.members.view import members_of
+from orch_manager.members.peers import Peers
+from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.store import Store
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Stack, Task
@@ -25,8 +28,6 @@ from orch_rpc.errors import OrchError, Unavailable
 _log = logs.get("control")
 _PART_BYTES: Final = 1024 * 1024
 BACKUP_FORMAT: Final = 1
-#: Asks the leader, at an address, how the cluster is.
-AskLeader = Callable[[str], Awaitable[control.ClusterInfoResponse]]
 
 
 class ClusterApi:
@@ -39,7 +40,7 @@ class ClusterApi:
         clock: what time it is.
         node_id: this manager's node.
         version: of this software.
-        ask_leader: what only the leader knows of the other managers; None: there are no others.
+        peers: the other managers; None: there are no others.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class ClusterApi:
         clock: Clock,
         node_id: str,
         version: str,
-        ask_leader: AskLeader | None,
+        peers: Peers | None,
     ) -> None:
         self._store = store
         self._leader = leader
@@ -59,28 +60,39 @@ class ClusterApi:
         self._clock = clock
         self._node_id = node_id
         self._version = version
-        self._ask_leader = ask_leader
+        self._peers = peers
 
     # ---- how it is -----------------------------------------------------------------------------------
 
     async def info(self, *, stale: bool) -> control.ClusterInfoResponse:
         """How the cluster is, as the leader sees it; while there is none, or `stale`, as this manager does."""
         found = self._leader.where()
-        if stale or found is None or found.here or self._ask_leader is None:
+        if self._peers is None or (found is not None and found.here):
             return self._own_view()
+        if stale or found is None:
+            return await self._probed_view(self._peers)
         try:
-            answer = await self._ask_leader(found.address)
+            answer = await self._peers.cluster_info(found.address)
         except OrchError as error:
             _log.warning("the leader does not tell how the cluster is", address=found.address, reason=error)
-            answer = self._own_view()
+            answer = await self._probed_view(self._peers)
             answer.warnings.append(f"the leader ({found.address}) did not answer: this is what this manager knows")
         answer.node_id = self._node_id
         answer.version = self._version
         return answer
 
-    def _own_view(self) -> control.ClusterInfoResponse:
+    async def _probed_view(self, peers: Peers) -> control.ClusterInfoResponse:
+        """Only the leader tracks who is reachable, so any other manager has to ask."""
+
+        async def probe(view: MemberView) -> MemberView:
+            is_self = view.member.node_id == self._node_id
+            return replace(view, reachable=is_self or await peers.is_reachable(view.member.address))
+
+        return self._own_view(await asyncio.gather(*map(probe, members_of(self._store.engine))))
+
+    def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
         status = self._store.engine.status()
-        members = members_of(self._store.engine)
+        members = probed or members_of(self._store.engine)
         nodes = {node.id: node for node in self._store.all(Node)}
         answer = control.ClusterInfoResponse(
             version=self._version,

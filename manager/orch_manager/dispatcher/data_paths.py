@@ -12,7 +12,7 @@ def why_taken(reader: Reader, node_id: str, address: str) -> str:
     """Why a node cannot have a data-path address; empty when it can.
 
     The one that is up has it. An address may pass on to another host when the first one is down, as it does when a
-    machine is replaced.
+    machine is replaced, or when the first one is known only from a backup.
     """
     try:
         if not address or ipaddress.ip_address(address).is_loopback:
@@ -24,6 +24,7 @@ def why_taken(reader: Reader, node_id: str, address: str) -> str:
             other.id != node_id
             and other.description.data_path_address == address
             and other.status.state == NodeState.NODE_STATE_READY
+            and not other.status.restored
         ):
             return f"its data-path address {address} is that of node {other.description.hostname or other.id}"
     return ""

@@ -242,7 +242,10 @@ class Hub:
     def _refuse_taken(self, node_id: str, why: str) -> None:
         if why:
             self.liveness.forget(node_id)
-            todo = "let it leave the cluster, and join again with another --data-path-addr"
+            todo = (
+                "if this host replaces that node, wait: it connects as soon as orch node ls shows that node as down; "
+                "otherwise leave the cluster, and join again with another --data-path-addr"
+            )
             raise FailedPrecondition(f"cannot attach node {node_id}", why, todo)
 
     def _write_ready(self, transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
@@ -260,6 +263,7 @@ class Hub:
                 transaction.update(node)
             return why
         node.description.CopyFrom(description)
+        node.status.restored = False
         if address:
             node.status.address = address
         if node.status.state != NodeState.NODE_STATE_READY:

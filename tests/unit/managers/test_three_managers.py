@@ -34,6 +34,24 @@ def test_any_manager_takes_writes_and_serves_reads(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+def test_managers_without_a_quorum_count_who_is_lost(tmp_path: Path) -> None:
+    """With two of four managers down, a survivor reports exactly those two as unreachable."""
+
+    async def story() -> None:
+        async with managers(tmp_path, 4) as cluster:
+            for node in cluster.nodes[:2]:
+                await node.stop(signal.SIGKILL)
+
+            async def counts_correctly() -> bool:
+                info = await cluster.nodes[2].info()
+                lost = {member.node_id for member in info.members if not member.reachable}
+                return not info.leader_node_id and lost == {node.node_id for node in cluster.nodes[:2]}
+
+            await until(counts_correctly, "two unreachable managers")
+
+    asyncio.run(story())
+
+
 def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
     """After kill -9 of the leader the next write, made through any manager, succeeds without being repeated."""
 
