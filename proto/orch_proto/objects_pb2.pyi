@@ -388,11 +388,14 @@ class EngineDescription(_message.Message):
     CGROUP_VERSION_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     STORAGE_DRIVER_FIELD_NUMBER: _builtins.int
+    PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     kernel: _builtins.str
     cgroup_version: _builtins.str
     """"1", "2", "hybrid" """
     storage_driver: _builtins.str
+    protocol_version: _builtins.int
+    """Determines which tasks the agent can run (`orch_proto.compatibility`)."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -403,10 +406,11 @@ class EngineDescription(_message.Message):
         cgroup_version: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         storage_driver: _builtins.str = ...,
+        protocol_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cgroup_version", b"cgroup_version", "kernel", b"kernel", "labels", b"labels", "storage_driver", b"storage_driver", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cgroup_version", b"cgroup_version", "kernel", b"kernel", "labels", b"labels", "protocol_version", b"protocol_version", "storage_driver", b"storage_driver", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -489,11 +493,14 @@ class NodeStatus(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
     """Address seen by the manager."""
     since_unix_ms: _builtins.int
+    restored: _builtins.bool
+    """The status comes from a backup: the node has not connected since the restore, and its host may be gone."""
     def __init__(
         self,
         *,
@@ -501,10 +508,11 @@ class NodeStatus(_message.Message):
         message: _builtins.str = ...,
         address: _builtins.str = ...,
         since_unix_ms: _builtins.int = ...,
+        restored: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "message", b"message", "since_unix_ms", b"since_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "message", b"message", "restored", b"restored", "since_unix_ms", b"since_unix_ms", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
 
 #: Address, protocol, port. The address "" stands for all of a node, and the name of an interface for those it has.
 HostPort = tuple[str, int, int]
+_ANY_IPV4, _ANY_IPV6, _NAMED = "0.0.0.0", "::", "<interface>"  # noqa: S104 - compared, not bound
 _INTERFACE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,14}")
 
 
@@ -22,19 +24,77 @@ def names_interface(host_ip: str) -> bool:
     return _INTERFACE.fullmatch(host_ip) is not None
 
 
-def ports_clash(one: HostPort, other: HostPort) -> bool:
-    """True when two published ports cannot stand on one node, or perhaps cannot: who knows an interface's addresses."""
-    return one[1:] == other[1:] and (one[0] == other[0] or _covers(one[0], other[0]) or _covers(other[0], one[0]))
+def _family(host_ip: str) -> str:
+    """Returns the wildcard address of an address's family, `_NAMED` for an interface, and "" for all addresses."""
+    if not host_ip:
+        return ""
+    if names_interface(host_ip):
+        return _NAMED
+    return _ANY_IPV6 if ":" in host_ip else _ANY_IPV4
 
 
-def _covers(every: str, address: str) -> bool:
-    """Whether an address that stands for many stands for another one: none for all, 0.0.0.0 and :: for their family."""
-    if names_interface(every):
-        return not names_interface(address)
-    return not every or every == ("::" if ":" in address else "0.0.0.0")  # noqa: S104 - compared, not bound
+class PortIndex:
+    """Ports with their owners. Finds a clash in constant time, however many ports and addresses there are.
+
+    Two ports of one protocol and number clash if their addresses may overlap. An interface may have any address.
+    """
+
+    def __init__(self) -> None:
+        #: Owners, by protocol and number, family, and address.
+        self._owners: dict[tuple[int, int], dict[str, dict[str, dict[str, None]]]] = {}
+
+    def add(self, port: HostPort, owner: str) -> None:
+        """Records that an owner has a port."""
+        family = _family(port[0])
+        self._owners.setdefault(port[1:], {}).setdefault(family, {}).setdefault(port[0], {})[owner] = None
+
+    def discard(self, port: HostPort, owner: str) -> None:
+        """Undoes `add`. An unknown port or owner is ignored."""
+        self.add(port, owner)
+        family = _family(port[0])
+        families = self._owners[port[1:]]
+        del families[family][port[0]][owner]
+        if not families[family][port[0]]:
+            del families[family][port[0]]
+        if not families[family]:
+            del families[family]
+        if not families:
+            del self._owners[port[1:]]
+
+    def clashes(self, port: HostPort) -> Iterator[str]:
+        """Yields the owners of the ports that cannot be on the same node as this one."""
+        address = port[0]
+        for family, addresses in self._owners.get(port[1:], {}).items():
+            own = _family(address)
+            if not family or not address or (family == _NAMED) != (own == _NAMED) or address == family:
+                for owners in addresses.values():
+                    yield from owners
+            elif family == own:
+                yield from addresses.get(address, ())
+                yield from addresses.get(family, ())
 
 
-def exclude(one: PortConfig, other: PortConfig) -> bool:
-    """True when two ports cannot both be published in a cluster. Two in host mode can, on different nodes."""
-    both_on_tasks_nodes = one.mode == other.mode == PUBLISH_MODE_HOST
-    return not both_on_tasks_nodes and ports_clash(place_of(one), place_of(other))
+class ClusterPorts:
+    """The published ports of services. Two in host mode do not exclude each other: they may be on different nodes."""
+
+    def __init__(self) -> None:
+        self._ingress, self._host = PortIndex(), PortIndex()
+
+    def add(self, ports: Iterable[PortConfig], owner: str) -> None:
+        """Records the ports of an owner, except those without a number."""
+        for port in ports:
+            if port.published_port:
+                self._index_of(port).add(place_of(port), owner)
+
+    def discard(self, ports: Iterable[PortConfig], owner: str) -> None:
+        """Undoes `add`."""
+        for port in ports:
+            self._index_of(port).discard(place_of(port), owner)
+
+    def owner_of(self, port: PortConfig, besides: str = "") -> str:
+        """Returns an owner whose ports exclude this one, or an empty string."""
+        indexes = (self._ingress,) if port.mode == PUBLISH_MODE_HOST else (self._ingress, self._host)
+        return next((owner for index in indexes for owner in index.clashes(place_of(port)) if owner != besides), "")
+
+    def _index_of(self, port: PortConfig) -> PortIndex:
+        return self._host if port.mode == PUBLISH_MODE_HOST else self._ingress

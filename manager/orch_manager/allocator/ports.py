@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from orch_proto import defaults
-from orch_proto.published_ports import exclude, place_of
+from orch_proto.published_ports import ClusterPorts, place_of
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
 
@@ -19,31 +19,21 @@ class PortBook:
 
     def __init__(self) -> None:
         self._held: dict[str, list[PortConfig]] = {}
-        self._by_number: dict[tuple[int, int], list[tuple[PortConfig, str]]] = {}
-
-    def _others(self, port: PortConfig, besides: str) -> list[tuple[PortConfig, str]]:
-        """The ports of the same number that other services have."""
-        return [entry for entry in self._by_number.get(place_of(port)[1:], ()) if entry[1] != besides]
+        self._ports = ClusterPorts()
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
         """Id of the service that has a port which excludes this one; empty when it is free."""
-        return next((owner for taken, owner in self._others(port, besides) if exclude(port, taken)), "")
+        return self._ports.owner_of(port, besides)
 
     def hold(self, service_id: str, ports: Sequence[PortConfig]) -> None:
         """Notes what the store says a service has, instead of what it had."""
         self.release(service_id)
-        self._held[service_id] = [port for port in ports if port.published_port]
-        for port in self._held[service_id]:
-            self._by_number.setdefault(place_of(port)[1:], []).append((port, service_id))
+        self._held[service_id] = list(ports)
+        self._ports.add(ports, service_id)
 
     def release(self, service_id: str) -> None:
         """Takes back a service's ports."""
-        for number in {place_of(port)[1:] for port in self._held.pop(service_id, ())}:
-            left = [entry for entry in self._by_number[number] if entry[1] != service_id]
-            if left:
-                self._by_number[number] = left
-            else:
-                del self._by_number[number]
+        self._ports.discard(self._held.pop(service_id, ()), service_id)
 
     def allocate(
         self, service_id: str, wanted: Sequence[PortConfig], present: Sequence[PortConfig]
@@ -60,13 +50,18 @@ class PortBook:
         for port in present:
             if place_of(port)[1:] not in named:
                 kept.setdefault(_kind(port), []).append(port.published_port)
+        # A new dynamic port must not take the number that a later one keeps.
+        kinds = {_kind(port) for port in wanted if not port.published_port}
+        reserved = named | {place_of(port)[1:] for port in present if _kind(port) in kinds}
+        protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in wanted}
+        free: dict[int, Iterator[int]] = {each: self._free_numbers(each, service_id, reserved) for each in protocols}
         result: list[PortConfig] = []
         for spec in wanted:
             port = PortConfig()
             port.CopyFrom(spec)
             if not port.published_port:
                 before = kept.get(_kind(port))
-                port.published_port = before.pop(0) if before else self._dynamic(port, service_id, [*result, *wanted])
+                port.published_port = before.pop(0) if before else next(free[place_of(port)[1]], 0)
                 if not port.published_port:
                     return [], (
                         f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and {defaults.DYNAMIC_PORT_LAST}: "
@@ -78,14 +73,14 @@ class PortBook:
         self.hold(service_id, result)
         return result, ""
 
-    def _dynamic(self, port: PortConfig, service_id: str, chosen: Sequence[PortConfig]) -> int:
-        """A free dynamic port, 0 when none is left; nobody else has it, in whatever mode."""
-        mine = {place_of(other)[1:] for other in chosen}
+    def _free_numbers(
+        self, protocol: PortProtocol.ValueType, service_id: str, reserved: Container[tuple[int, int]]
+    ) -> Iterator[int]:
+        """Yields the dynamic ports that no other service has in any mode."""
         for number in range(defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST + 1):
-            candidate = PortConfig(protocol=port.protocol, published_port=number)
-            if place_of(candidate)[1:] not in mine and not self._others(candidate, service_id):
-                return number
-        return 0
+            candidate = PortConfig(protocol=protocol, published_port=number)
+            if (protocol, number) not in reserved and not self.owner_of(candidate, service_id):
+                yield number
 
 
 def _kind(port: PortConfig) -> tuple[int, int, int, str]:

@@ -25,7 +25,7 @@ from orch_proto.generic_resources import reservation_problems
 from orch_proto.modes import JOB_MODES
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.placeholders import inserted_label_bytes
-from orch_proto.published_ports import exclude, names_interface, place_of, ports_clash
+from orch_proto.published_ports import ClusterPorts, PortIndex, names_interface, place_of
 from orch_proto.registries import login_name, stack_of
 from orch_proto.routes import Subnet
 from orch_proto.size_limits import spec_size_problems, stack_size_problems
@@ -46,7 +46,6 @@ from orch_proto.types_pb2 import (
     HealthConfig,
     IpamPool,
     MountType,
-    PortConfig,
     PortProtocol,
     PublishMode,
     ResourceRequirements,
@@ -144,6 +143,7 @@ def _update_config(config: UpdateConfig) -> Problems:
 
 
 def _endpoint(endpoint: EndpointSpec) -> Problems:
+    seen = PortIndex()
     for port in endpoint.ports:
         if not 1 <= port.target_port <= 65535:
             yield f"target port {port.target_port}: 1 to 65535 are possible"
@@ -153,9 +153,9 @@ def _endpoint(endpoint: EndpointSpec) -> Problems:
             yield f"port {port.published_port}: endpoint mode dnsrr cannot publish in ingress mode: use mode host"
         if port.host_ip and not (names_interface(port.host_ip) or _is_address(port.host_ip)):
             yield f"port {port.published_port}: '{port.host_ip}' is neither an address nor the name of an interface"
-    for (_, one), (_, other) in _of_one_number(("", port) for port in endpoint.ports):
-        if ports_clash(place_of(one), place_of(other)):
-            yield f"port {one.published_port} is published twice"
+        if port.published_port and any(seen.clashes(place_of(port))):
+            yield f"port {port.published_port} is published twice"
+        seen.add(place_of(port), "this service")
     if endpoint.proxy_protocol:
         yield from _proxy_protocol(endpoint)
 
@@ -381,22 +381,12 @@ def cluster(spec: ClusterSpec) -> Problems:
 
 def _published_twice(services: Iterable[ServiceSpec]) -> Problems:
     """Services of one stack cannot publish one port, unless each does so on the nodes of its own tasks."""
-    ports = ((spec.annotations.name, port) for spec in services for port in spec.endpoint.ports)
-    for (first, one), (second, other) in _of_one_number(ports):
-        if first != second and exclude(one, other):
-            yield f"services {first} and {second} both publish port {one.published_port}"
-
-
-def _of_one_number(
-    ports: Iterable[tuple[str, PortConfig]],
-) -> Iterator[tuple[tuple[str, PortConfig], tuple[str, PortConfig]]]:
-    """Ports that are published at the same number, two by two, each with its owner."""
-    seen: dict[tuple[int, int], list[tuple[str, PortConfig]]] = {}
-    for owner, port in ports:
-        if port.published_port:
-            others = seen.setdefault(place_of(port)[1:], [])
-            yield from ((other, (owner, port)) for other in others)
-            others.append((owner, port))
+    seen = ClusterPorts()
+    for spec in services:
+        for port in spec.endpoint.ports:
+            if first := seen.owner_of(port):
+                yield f"services {first} and {spec.annotations.name} both publish port {port.published_port}"
+        seen.add(spec.endpoint.ports, spec.annotations.name)
 
 
 def _dependencies(spec: StackSpec) -> Problems:

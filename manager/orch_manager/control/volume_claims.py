@@ -87,7 +87,9 @@ def _dependents(reader: Reader, node: Node) -> dict[str, set[str]]:
             continue
         for task in filter(states.is_wanted, reader.find(Task, service_id=service.id)):
             volumes = held.intersection(local_volumes(task))
-            if volumes and node.id in ((task.node_id,) if task.node_id else Affinities(task, nodes).of(task).node_ids):
+            if volumes and node.id in (
+                (task.node_id,) if task.node_id else Affinities([task], nodes).of(task).node_ids
+            ):
                 found.setdefault(task.service_name, set()).update(volumes)
     return found
 

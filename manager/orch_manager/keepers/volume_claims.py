@@ -1,5 +1,4 @@
 """Records on each node which slots have used its named local volumes, so that the scheduler returns them there."""
-# ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
 
@@ -32,6 +31,8 @@ class VolumeClaimRecorder:
         self._pending: dict[_Key, str] = {}
         #: The names of the jobs among them.
         self._jobs: set[str] = set()
+        #: By node id: the version that was indexed, its claims, and its released volumes.
+        self._indexed: dict[str, tuple[Node, set[_Key], set[str]]] = {}
 
     def reset(self, reader: Reader) -> None:
         """Looks at all tasks, including those started by a version that recorded no claims."""
@@ -42,6 +43,8 @@ class VolumeClaimRecorder:
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Notes the volumes of a task that has just started."""
+        if kind is Node:
+            self._indexed.pop(object_id, None)
         if not isinstance(new, Task) or new.status.state not in _STARTED or not states.is_wanted(new):
             return
         if not isinstance(old, Task) or old.status.state not in _STARTED:
@@ -61,8 +64,14 @@ class VolumeClaimRecorder:
         nodes = workspace.all(Node)
         usable = {node.id for node in nodes if node.spec.availability != NODE_AVAILABILITY_DRAIN}
         self._pending = {key: node_id for key, node_id in self._pending.items() if node_id in usable}
+        in_use = {volume for volume, _, _ in self._pending}
+        by_node: dict[str, list[_Key]] = {}
+        for key, node_id in self._pending.items():
+            by_node.setdefault(node_id, []).append(key)
         for node in nodes:
-            claims = self._updated_claims(node)
+            if not self._is_affected(node, in_use, by_node.get(node.id, ())):
+                continue
+            claims = self._updated_claims(node, in_use, by_node.get(node.id, ()))
             if claims != list(node.volume_claims):
                 if not workspace.may_touch(Node, node.id):
                     return workspace.now_ms
@@ -73,15 +82,22 @@ class VolumeClaimRecorder:
         self._jobs.clear()
         return None
 
-    def _updated_claims(self, node: Node) -> list[VolumeClaim]:
+    def _is_affected(self, node: Node, in_use: set[str], arriving: Sequence[_Key]) -> bool:
+        """Whether the pending claims may change a node. Reads its claims only once per version of the node."""
+        if node.id not in self._indexed or self._indexed[node.id][0] is not node:
+            keys = {(claim.volume, claim.service_name, claim.slot) for claim in node.volume_claims}
+            self._indexed[node.id] = node, keys, {claim.volume for claim in node.volume_claims if claim.released}
+        _, keys, released = self._indexed[node.id]
+        return bool(arriving) or not self._pending.keys().isdisjoint(keys) or not released.isdisjoint(in_use)
+
+    def _updated_claims(self, node: Node, in_use: set[str], arriving: Sequence[_Key]) -> list[VolumeClaim]:
         claims = {(claim.volume, claim.service_name, claim.slot): claim for claim in node.volume_claims}
         moved = {key for key in claims if self._pending.get(key, node.id) != node.id}
         # Once a released volume is in use elsewhere, this copy is stale for every service that shared it.
-        in_use = {volume for volume, _, _ in self._pending}
         kept = [
             claim for key, claim in claims.items() if key not in moved and not (claim.released and key[0] in in_use)
         ]
-        added = [key for key, node_id in self._pending.items() if node_id == node.id and key not in claims]
+        added = [key for key in arriving if key not in claims]
         wanted = []
         counts = Counter((claim.volume, claim.service_name) for claim in kept)
         for volume, name, slot in added:

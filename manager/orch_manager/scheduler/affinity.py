@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Final
 
 from orch_manager import tasks as states
@@ -28,14 +29,17 @@ class Affinity:
 
 
 class Affinities:
-    """Finds the affinities of tasks that have the same service version and the same volumes as `example`."""
+    """Finds the affinities of tasks that have the same service version and the same volumes."""
 
-    def __init__(self, example: Task, nodes: NodeSet) -> None:
+    def __init__(self, tasks: Sequence[Task], nodes: NodeSet) -> None:
+        example, volumes = tasks[0], local_volumes(tasks[0])
         self._demand = Demand.of(example)
         self._nodes = nodes
         self._own: dict[int, list[Claim]] = {}
         self._shared: dict[tuple[str, str], Claim] = {}
-        for claim in nodes.volumes.claims_on(local_volumes(example)):
+        # An update places a few slots at a time. If they all have claims, those of other slots do not matter.
+        by_task = [nodes.volumes.claims_of_slot(volumes, task) for task in tasks]
+        for claim in chain.from_iterable(by_task) if all(by_task) else nodes.volumes.claims_on(volumes):
             if claim.service_name == example.service_name:
                 self._own.setdefault(claim.slot, []).append(claim)
             else:

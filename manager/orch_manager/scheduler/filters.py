@@ -14,7 +14,7 @@ from orch_proto import network_needs, privileges
 from orch_proto.compatibility import is_older_than, required_protocol
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.platforms import can_run, normal_architecture
-from orch_proto.published_ports import HostPort, ports_clash
+from orch_proto.published_ports import HostPort
 from orch_proto.volume_drivers import missing_plugin
 
 
@@ -123,7 +123,7 @@ def _networks(demand: Demand, info: NodeInfo) -> str:
 
 def _host_ports(demand: Demand, info: NodeInfo) -> str:
     for port in demand.ports:
-        if any(ports_clash(port, taken) for taken in info.ports):
+        if any(info.ports.clashes(port)):
             return f"host port {port[2]} in use"
     return ""
 

@@ -9,7 +9,7 @@ from orch_manager import tasks as states
 from orch_manager.scheduler.volumes import VolumeIndex
 from orch_proto import defaults, generic_resources
 from orch_proto.objects_pb2 import Node, Task
-from orch_proto.published_ports import HostPort, place_of
+from orch_proto.published_ports import HostPort, PortIndex, place_of
 from orch_proto.restart import was_lost
 from orch_proto.types_pb2 import GenericResource, PortConfig, PublishMode
 
@@ -30,7 +30,7 @@ class NodeInfo:
         #: Wanted tasks of each service: what spread looks at.
         self.by_service: Counter[str] = Counter()
         self.total = 0
-        self.ports: Counter[HostPort] = Counter()
+        self.ports = PortIndex()
         self.cpu_free = 0
         self.memory_free_bytes = 0
         self._failures: dict[tuple[str, int], deque[int]] = {}
@@ -58,7 +58,7 @@ class NodeInfo:
             self.by_service[task.service_id] += 1
             self.total += 1
         for port in host_ports(task.endpoint.ports):
-            self.ports[port] += 1
+            self.ports.add(port, task.id)
 
     def drop(self, task_id: str) -> None:
         """Forgets a task; nothing when it was not here."""
@@ -74,9 +74,7 @@ class NodeInfo:
                 del self.by_service[task.service_id]
             self.total -= 1
         for port in host_ports(task.endpoint.ports):
-            self.ports[port] -= 1
-            if not self.ports[port]:
-                del self.ports[port]
+            self.ports.discard(port, task_id)
 
     def free_generic(self, kind: str, count: int) -> list[GenericResource] | None:
         """Returns `count` generic resources of a kind that no task holds, or None if too few are free."""
@@ -105,7 +103,7 @@ class NodeInfo:
 
     def is_stopping_slot_of(self, task: Task) -> bool:
         """Whether an earlier task of the same slot was told to stop here and has not ended yet."""
-        return any(
+        return self.has_stopping_tasks and any(
             not wanted and other.slot == task.slot and other.service_name == task.service_name
             for other, wanted in self._held.values()
         )

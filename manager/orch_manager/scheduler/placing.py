@@ -159,7 +159,7 @@ def _place_group(
 
 def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> Sequence[Task]:
     """Places tasks that have the same volumes. Returns those that may run anywhere."""
-    affinities = Affinities(tasks[0], nodes)
+    affinities = Affinities(tasks, nodes)
     queue = deque(sorted(tasks, key=affinities.has_claim, reverse=True))
     while queue and (affinity := affinities.of(queue[0])).node_ids:
         # Tasks with the same restriction go together, so that their nodes are filtered only once.

@@ -50,6 +50,7 @@ class VolumeIndex:
     def __init__(self) -> None:
         # A source is the id of the node or task that the claims come from.
         self._by_volume: dict[str, dict[str, list[Claim]]] = {}
+        self._by_slot: dict[tuple[str, str, int], dict[str, Claim]] = {}
         self._by_source: dict[str, set[str]] = {}
 
     def put_node(self, node: Node) -> None:
@@ -65,7 +66,10 @@ class VolumeIndex:
     def drop(self, source_id: str) -> None:
         """Forgets the claims of a node or task."""
         for volume in self._by_source.pop(source_id, ()):
-            del self._by_volume[volume][source_id]
+            for key in {(volume, each.service_name, each.slot) for each in self._by_volume[volume].pop(source_id)}:
+                del self._by_slot[key][source_id]
+                if not self._by_slot[key]:
+                    del self._by_slot[key]
             if not self._by_volume[volume]:
                 del self._by_volume[volume]
 
@@ -75,8 +79,14 @@ class VolumeIndex:
             for claims in self._by_volume.get(volume, {}).values():
                 yield from claims
 
+    def claims_of_slot(self, volumes: Iterable[str], task: Task) -> list[Claim]:
+        """Returns the claims of a task's slot on these volumes."""
+        keys = ((volume, task.service_name, task.slot) for volume in volumes)
+        return [claim for key in keys for claim in self._by_slot.get(key, {}).values()]
+
     def _put(self, source_id: str, claims: Iterable[Claim]) -> None:
         self.drop(source_id)
         for claim in claims:
             self._by_volume.setdefault(claim.volume, {}).setdefault(source_id, []).append(claim)
+            self._by_slot.setdefault((claim.volume, claim.service_name, claim.slot), {})[source_id] = claim
             self._by_source.setdefault(source_id, set()).add(claim.volume)

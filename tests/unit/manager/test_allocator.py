@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from orch_manager.allocator.addresses import AddressBook, NetworkBook, NoAddress, check_subnet, choose_subnet
 from orch_manager.allocator.planning import unique_local_pool
 from orch_manager.allocator.ports import PortBook
-from orch_proto.published_ports import exclude
 from orch_proto.types_pb2 import IpamPool, PortConfig, PublishMode
 
 _INGRESS = PublishMode.PUBLISH_MODE_INGRESS
@@ -111,6 +110,11 @@ def test_an_interface_may_have_any_address() -> None:
 
     def at(host_ip: str) -> PortConfig:
         return PortConfig(target_port=80, published_port=80, mode=_INGRESS, host_ip=host_ip)
+
+    def exclude(one: PortConfig, other: PortConfig) -> bool:
+        book = PortBook()
+        book.hold("a", [one])
+        return bool(book.owner_of(other))
 
     assert exclude(at("eth1"), at("192.0.2.1"))
     assert exclude(at("::"), at("eth1"))

@@ -20,7 +20,7 @@ from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import situation_of
 from orch_manager.control.stacks.images import Pin, apply_pins
-from orch_manager.control.stacks.ports import check_ports
+from orch_manager.control.stacks.ports import PortCheck
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.control.volume_options import inherit_drivers
 from orch_manager.labels import SUPERSEDED_LABEL
@@ -82,6 +82,7 @@ class Deployer:
         self, reader: Reader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
     ) -> None:
         self._reader = reader
+        self._ports = PortCheck(reader)
         self._request = request
         self._spec = request.spec
         self._pins = pins
@@ -290,7 +291,7 @@ class Deployer:
             )
         if present is not None:
             refuse_other_mode(present, spec, self._what)
-        check_ports(self._reader, spec, present.id if present else "", self._what)
+        self._ports.check(spec, present.id if present else "", self._what)
         self._refuse_impossible_reservations(spec)
         check_policies(self._reader, spec, self._what)
         check_hostname(self._reader, spec, self._what)

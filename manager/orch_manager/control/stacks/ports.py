@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 
 from orch_manager.allocator.ports import protocol_name
 from orch_manager.control.network_drivers import refuse_data_path_port
@@ -11,28 +12,35 @@ from orch_manager.store.tables import Reader
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
 from orch_proto.objects_pb2 import Service
-from orch_proto.published_ports import exclude
+from orch_proto.published_ports import ClusterPorts
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PortConfig, PublishMode
 from orch_rpc.errors import FailedPrecondition
 
 
-def check_ports(reader: Reader, spec: ServiceSpec, service_id: str, what: str) -> None:
-    """Refuses a port that another service has.
+class PortCheck:
+    """Checks any number of services against the published ports of the cluster, which it indexes once."""
 
-    Raises:
-        FailedPrecondition: naming the owner.
-    """
-    refuse_data_path_port(reader, spec, what)
-    wanted = [port for port in spec.endpoint.ports if port.published_port]
-    if not wanted:
-        return
-    for other in reader.all(Service):
-        if other.id == service_id:
-            continue
-        taken = [*other.endpoint.ports, *other.spec.endpoint.ports]
-        for port in wanted:
-            if any(exclude(port, each) for each in taken):
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+
+    @cached_property
+    def _taken(self) -> ClusterPorts:
+        taken = ClusterPorts()
+        for service in self._reader.all(Service):
+            taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
+        return taken
+
+    def check(self, spec: ServiceSpec, service_id: str, what: str) -> None:
+        """Refuses a port that another service has.
+
+        Raises:
+            FailedPrecondition: naming the owner.
+        """
+        refuse_data_path_port(self._reader, spec, what)
+        for port in spec.endpoint.ports:
+            if port.published_port and (owner_id := self._taken.owner_of(port, service_id)):
+                other = next(each for each in self._reader.all(Service) if each.id == owner_id)
                 owner = other.spec.annotations.name
                 why = f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
                 more = " (which is being removed)" if other.pending_delete else ""
@@ -40,14 +48,23 @@ def check_ports(reader: Reader, spec: ServiceSpec, service_id: str, what: str) -
                 raise FailedPrecondition(what, f"service {spec.annotations.name}: {why}{more}", todo)
 
 
+def check_ports(reader: Reader, spec: ServiceSpec, service_id: str, what: str) -> None:
+    """Runs `PortCheck.check` for a single service."""
+    PortCheck(reader).check(spec, service_id, what)
+
+
 def new_ports(reader: Reader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
     """The ports that services would publish and do not publish yet, each with its service's name."""
-    present = {service.spec.annotations.name: service.spec.endpoint.ports for service in reader.all(Service)}
+    present = {
+        (service.spec.annotations.name, port.SerializeToString())
+        for service in reader.all(Service)
+        for port in service.spec.endpoint.ports
+    }
     return [
         (spec.annotations.name, port)
         for spec in specs
         for port in spec.endpoint.ports
-        if port.published_port and port not in present.get(spec.annotations.name, ())
+        if port.published_port and (spec.annotations.name, port.SerializeToString()) not in present
     ]
 
 
