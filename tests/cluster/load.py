@@ -4,12 +4,14 @@ Run as a program it speaks from the network namespace in which it was started: f
 then addresses, asked in turn. It goes on until its standard input ends, then prints a `Tally` as JSON.
 
 An address is KIND:HOST:PORT. Requests of the kind `new` have a connection each, those of `kept` share one per address,
-those of `udp` are datagrams of one flow per address.
+those of `udp` are datagrams of one flow per address. The kind `optional` is `new` for a node that may be away: as for a
+load balancer, a request counts as lost only if the node has accepted its connection.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import subprocess
 import sys
@@ -20,6 +22,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import cast
 
+#: The server name under which `optional` requests without a connection are counted.
+UNREACHABLE = "unreachable"
+OPTIONAL_CONNECT_S = 2.0
 CONNECT_S, ANSWER_S = 45.0, 20.0
 """How long a request may take to be connected and to be answered; the kernel asks again after 1, 3, 7, 15 and 31 s."""
 
@@ -133,6 +138,7 @@ class Client:
         self._flows: dict[str, Flow] = {}
         self.ways: dict[str, Callable[[str, int], Awaitable[str]]] = {
             "new": self.ask_anew,
+            "optional": self.ask_if_reachable,
             "kept": self.ask_again,
             "udp": self.ask_by_datagram,
         }
@@ -143,6 +149,14 @@ class Client:
             return await connection.ask()
         finally:
             connection.close()
+
+    async def ask_if_reachable(self, host: str, port: int) -> str:
+        try:
+            connection = await asyncio.wait_for(Connection.open(host, port), OPTIONAL_CONNECT_S)
+        except OSError:
+            return UNREACHABLE
+        with contextlib.closing(connection):
+            return await connection.ask()
 
     async def ask_again(self, host: str, port: int) -> str:
         """Over the connection that stands; where the server ended it, over another one, as HTTP's clients do."""

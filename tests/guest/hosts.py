@@ -14,7 +14,7 @@ import shlex
 import signal
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -137,8 +137,13 @@ class Host:
 
 
 @contextlib.contextmanager
-def booted(count: int, folder: Path, release: str = "bookworm") -> Iterator[list[Host]]:
-    """Boots fresh hosts on one switch, and removes them afterwards. Their console logs stay in `folder`."""
+def booted(
+    count: int, folder: Path, release: str = "bookworm", prepare: Callable[[Host], object] | None = None
+) -> Iterator[list[Host]]:
+    """Boots fresh hosts on one switch, and removes them afterwards. Their console logs stay in `folder`.
+
+    `prepare` runs on the first host only. All hosts then boot from copies of its disk, which saves installations.
+    """
     subprocess.run([_HERE / "build-kernel.sh"], check=True)
     image = base_image(release)
     with _switch(count) as namespace, _package_proxy(namespace, image), contextlib.ExitStack() as cleanup:
@@ -146,11 +151,26 @@ def booted(count: int, folder: Path, release: str = "bookworm") -> Iterator[list
         for host in hosts:
             cleanup.callback((folder / f"{host.name}.cow").unlink, missing_ok=True)
             cleanup.callback(host.power_off)
+        if prepare is not None:
+            _clone_prepared(hosts[0], hosts[1:], prepare)
+        for host in hosts:
             host.power_on()
         for host in hosts:
             host.wait_for_boot()
             _configure(host)
         yield hosts
+
+
+def _clone_prepared(template: Host, clones: list[Host], prepare: Callable[[Host], object]) -> None:
+    template.power_on()
+    template.wait_for_boot()
+    _configure(template)
+    prepare(template)
+    template.run(": >/etc/machine-id && rm -f /etc/hostname /var/lib/dbus/machine-id && sync")
+    template.power_off()
+    for clone in clones:
+        disks = [host.folder / f"{host.name}.cow" for host in (template, clone)]
+        subprocess.run(["cp", "--sparse=always", *disks], check=True)
 
 
 @contextlib.contextmanager

@@ -1,0 +1,110 @@
+"""A rolling reboot of three managers under load. Run it with ``-s`` to see the figures for docs/performance.md."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from cluster import load
+from cluster.playground_driver import wait_for
+from guest.hosts import Host, booted
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+PORT = 8080
+REQUESTS_PER_S = 5
+SETTLE_S = 300
+STACK = f"""
+name: shop
+services:
+  web:
+    image: talker:1
+    init: true
+    ports: ["{PORT}:7"]
+    healthcheck: {{test: [CMD, /busybox, nc, 127.0.0.1, "7", -e, /busybox, "true"], interval: 5s, timeout: 30s}}
+    deploy: {{replicas: 6}}
+"""
+
+
+def install(host: Host) -> None:
+    host.check_out()
+    host.run("orch/deploy/install.sh --no-start", timeout_s=1800)
+
+
+def form_cluster(hosts: list[Host]) -> None:
+    for host in hosts:
+        host.run("systemctl enable --now orchd")
+    first, *others = hosts
+    first.run("orch cluster init")
+    token = first.run("orch cluster token --quiet manager").strip()
+    for host in others:
+        host.run(f"orch cluster join --token {token} {first.address}")
+
+
+def deploy(host: Host) -> None:
+    talker = host.folder / "talker"
+    subprocess.run(["cc", "-O1", "-static", "-o", talker, Path(load.__file__).with_name("talker.c")], check=True)
+    host.run("mkdir -p image && cp /bin/busybox image && install /dev/stdin image/talker", stdin=talker.read_bytes())
+    host.write("image/Dockerfile", 'FROM scratch\nCOPY busybox talker /\nCMD ["/talker"]\n')
+    host.write("stack.yml", STACK)
+    host.run("orch image build --tag talker:1 image && orch deploy stack.yml")
+
+
+def is_settled(host: Host) -> bool:
+    """Returns whether an operator would go on to the next node."""
+    output = host.run("orch node ls && orch service ls", check=False)
+    return len(re.findall(r"Ready +Active +(?:Leader|Reachable)", output)) == 3 and "6/6" in output
+
+
+def timed_reboot(host: Host) -> float:
+    """Returns the seconds from the reboot command until the host answers over SSH again."""
+    started = time.monotonic()
+    host.reboot()
+    return time.monotonic() - started
+
+
+def orchd_stop_s(host: Host) -> float:
+    """Returns how long systemd waited for orchd during the last shutdown."""
+    lines = host.run("journalctl --boot=-1 --output=json UNIT=orchd.service JOB_TYPE=stop").splitlines()
+    started, ended = (int(json.loads(line)["__MONOTONIC_TIMESTAMP"]) for line in lines[-2:])
+    return (ended - started) / 1e6
+
+
+def reboot_under_load(host: Host, hosts: list[Host]) -> tuple[float, load.Tally]:
+    """Reboots a host while all hosts get requests, until the cluster has settled."""
+    addresses = [f"{'optional' if each is host else 'new'}:{each.address}:{PORT}" for each in hosts]
+    requests = load.Load(REQUESTS_PER_S * len(hosts), addresses, str(host.namespace))
+    try:
+        seconds = timed_reboot(host)
+        wait_for(lambda: is_settled(host), f"{host.name} is back in the cluster", SETTLE_S)
+    finally:
+        requests.end()
+    tally = requests.tally()
+    tally.answered -= tally.by_server[load.UNREACHABLE]
+    return seconds, tally
+
+
+def test_a_rolling_reboot_loses_no_request(tmp_path: Path) -> None:
+    """The other nodes answer every request, and the rebooting node answers every connection that it accepts.
+
+    orchd has stopped all tasks and told the leader before systemd goes on, so systemd never has to kill anything.
+    """
+    with booted(3, tmp_path, prepare=install) as hosts:
+        without_orch = [timed_reboot(host) for host in hosts]
+        form_cluster(hosts)
+        deploy(hosts[0])
+        wait_for(lambda: is_settled(hosts[0]), "three managers and six replicas", SETTLE_S)
+        for host, baseline_s in zip(hosts, without_orch, strict=True):
+            seconds, tally = reboot_under_load(host, hosts)
+            times = f"{seconds:.1f} s ({baseline_s:.1f} s without orch), orchd stopped in {orchd_stop_s(host):.1f} s"
+            print(f"{host.name}: reboot in {times}; {tally}")
+            assert tally.answered
+            assert not tally.failures, tally
+            journal = host.run("journalctl --boot=-1 --unit='orch*' --output=cat")
+            assert re.search(r"node\.stopped.*leader_informed\W+true", journal, re.IGNORECASE), journal[-4000:]
+            assert not re.search(r"left-over|remains running|Killing process", journal), journal[-4000:]
