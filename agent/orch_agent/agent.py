@@ -175,7 +175,7 @@ class Agent:
             places.network_root / "netns",
         )
         self._stats = StatsReader(self._runtime)
-        workers = ImageWorkers()
+        workers = self._image_workers = ImageWorkers()
         pulls = ImagePulls(workers, self._images.root)
         peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
         self._preparation = Preparation(
@@ -309,6 +309,7 @@ class Agent:
         finally:
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
+            await self._image_workers.close()  # or systemd reports it as a left-over process
 
     def _forwarder(self, api: Path) -> PortForwarder:
         return PortForwarder(api, self._network.published, self.worker.note_unpublished)

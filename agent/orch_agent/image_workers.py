@@ -81,7 +81,8 @@ class ImageWorkers:
         process = self._process
         self._forget()
         if process is not None:
-            await process.wait()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), END_WAIT_S)
 
     async def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
