@@ -40,10 +40,12 @@ def form_cluster(hosts: list[Host]) -> None:
     for host in hosts:
         host.run("systemctl enable --now orchd")
     first, *others = hosts
-    first.run("orch cluster init")
-    token = first.run("orch cluster token --quiet manager").strip()
+    # On these slow hosts, init and join may stop waiting before the manager is up. The node carries on regardless.
+    first.run("orch cluster init", check=False)
+    token = wait_for(lambda: first.run("orch cluster token --quiet manager", check=False), "a join token", SETTLE_S)
     for host in others:
-        host.run(f"orch cluster join --token {token} {first.address}")
+        host.run(f"orch cluster join --token {token.strip()} {first.address}", check=False)
+    wait_for(lambda: has_three_managers(first), "three managers", SETTLE_S)
 
 
 def deploy(host: Host) -> None:
@@ -55,10 +57,13 @@ def deploy(host: Host) -> None:
     host.run("orch image build --tag talker:1 image && orch deploy stack.yml")
 
 
+def has_three_managers(host: Host) -> bool:
+    return len(re.findall(r"Ready +Active +(?:Leader|Reachable)", host.run("orch node ls", check=False))) == 3
+
+
 def is_settled(host: Host) -> bool:
     """Returns whether an operator would go on to the next node."""
-    output = host.run("orch node ls && orch service ls", check=False)
-    return len(re.findall(r"Ready +Active +(?:Leader|Reachable)", output)) == 3 and "6/6" in output
+    return has_three_managers(host) and "6/6" in host.run("orch service ls", check=False)
 
 
 def timed_reboot(host: Host) -> float:
@@ -98,7 +103,6 @@ def test_a_rolling_reboot_loses_no_request(tmp_path: Path) -> None:
         without_orch = [timed_reboot(host) for host in hosts]
         form_cluster(hosts)
         deploy(hosts[0])
-        wait_for(lambda: is_settled(hosts[0]), "three managers and six replicas", SETTLE_S)
         for host, baseline_s in zip(hosts, without_orch, strict=True):
             seconds, tally = reboot_under_load(host, hosts)
             times = f"{seconds:.1f} s ({baseline_s:.1f} s without orch), orchd stopped in {orchd_stop_s(host):.1f} s"
