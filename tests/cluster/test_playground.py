@@ -18,7 +18,7 @@ import pytest
 import leaks
 from cluster.conftest import standing
 from cluster.playground_driver import ORCH, Playground, on_node, own_subnet, task_processes, wait_for
-from orch_cli.playground import record
+from orch_cli.playground import record, tools
 from orch_cli.playground.delay_line import tap_name
 from orch_cli.playground.processes import in_network_namespace
 from orch_proto import types_pb2
@@ -218,6 +218,7 @@ def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
     """A killed node has no process, network or memory left; started again it has its disk, name and address."""
     place = whole.place(2)
     (place.state_dir / "on-disk").write_text("kept")
+    subprocess.run(["sync", place.state_dir / "on-disk", place.state_dir], check=True)
     (place.run_dir / "in-memory").write_text("lost")
     lingering = subprocess.Popen(
         [ORCH, "playground", "exec", "--name", whole.name, "node-2", "--", "sleep", "1000"], stdin=subprocess.DEVNULL
@@ -235,6 +236,28 @@ def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
     assert (place.state_dir / "on-disk").read_text() == "kept"
     with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
         assert arrives(one, two)
+
+
+@pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])
+def test_only_power_loss_drops_unsynced_data(whole: Playground, signal_name: str, *, held_open: bool) -> None:
+    """A power cut drops unsynced data, even while an outside process uses the disk. A shutdown keeps the data."""
+    place = whole.place(2)
+    if not Path("/dev/loop-control").exists():
+        pytest.skip("this host has no loop devices")
+    path = place.state_dir / f"unsynced-{signal_name}-{held_open}"
+    with path.open("wb", buffering=0) as file:
+        file.write(b"data")
+        if not held_open:
+            file.close()
+        subprocess.run(["sync", place.state_dir], check=True)
+        whole.playground("kill", "2", "--signal", signal_name)
+        whole.start(2)
+    assert path.read_bytes() == (b"data" if signal_name == "TERM" else b"")
+
+    def loop_devices() -> int:
+        return subprocess.check_output([tools.find("losetup"), "--list"], text=True).count(str(place.disk_image))
+
+    wait_for(lambda: loop_devices() == 1, "the release of the old loop device")
 
 
 def test_a_stopped_node_is_shown_and_goes_on_where_it_was(whole: Playground) -> None:

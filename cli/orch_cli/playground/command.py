@@ -99,6 +99,9 @@ def _configure_up(parser: argparse.ArgumentParser) -> None:
         help="give each node an image store of its own, as hosts have; else what one node has, all have",
     )
     parser.add_argument(
+        "--no-disks", action="store_true", help="keep the nodes' state in plain folders; kill then keeps unsynced data"
+    )
+    parser.add_argument(
         "--no-cluster", action="store_true", help="start the daemons only: the nodes are in no cluster yet"
     )
 
@@ -130,7 +133,7 @@ def _up(options: argparse.Namespace, _: list[str]) -> int:
     made = Record(
         _layout(options), managers=options.managers, show_metrics=options.metrics, share_images=not options.own_images
     )
-    lifecycle.up(made, make_cluster=not options.no_cluster)
+    lifecycle.up(made, make_cluster=not options.no_cluster, make_disks=not options.no_disks)
     print(_welcome(made, in_cluster=not options.no_cluster))
     return 0
 

@@ -51,6 +51,11 @@ class NodePlace:
         return self.state_dir / "images"
 
     @property
+    def disk_image(self) -> Path:
+        """The file system image that is mounted on the state folder; missing if the node uses a plain folder."""
+        return self.state_dir.with_suffix(".disk")
+
+    @property
     def log_file(self) -> Path:
         """What the daemon writes to standard error."""
         return self.state_dir / "orchd.log"

@@ -7,7 +7,8 @@ import sys
 from itertools import chain
 from typing import Final
 
-from orch_cli.playground import cluster, daemon, leftovers, network, power, record
+from orch_cli.playground import cluster, daemon, disk, leftovers, network, power, record
+from orch_cli.playground.layout import NodePlace
 from orch_cli.playground.processes import in_network_namespace, kill_until_gone
 from orch_cli.playground.record import Record
 from orch_rpc.errors import Internal, OrchError
@@ -15,12 +16,13 @@ from orch_rpc.errors import Internal, OrchError
 _KILL_LIMIT_S: Final = 20.0
 
 
-def up(made: Record, *, make_cluster: bool) -> None:
+def up(made: Record, *, make_cluster: bool, make_disks: bool) -> None:
     """Makes the playground and waits until its cluster is ready; what was made is removed again when a step fails.
 
     Args:
         made: what to make.
         make_cluster: otherwise the daemons run, each in no cluster.
+        make_disks: whether each node gets its own file system, if the host supports that.
 
     Raises:
         OrchError: a name or address is taken, a tool is missing, a daemon does not start.
@@ -37,6 +39,7 @@ def up(made: Record, *, make_cluster: bool) -> None:
         network.make_switch(layout)
         for node in layout.nodes:
             network.make_node(layout, node)
+            make_disks = make_disks and _try_create_disk(node)
             daemon.start(made, node)
         asyncio.run(cluster.form(made) if make_cluster else cluster.answering(made, layout.nodes))
         if made.show_metrics:
@@ -47,6 +50,18 @@ def up(made: Record, *, make_cluster: bool) -> None:
             print(f"  {line}", file=sys.stderr)
         down(layout.name)
         raise
+
+
+def _try_create_disk(node: NodePlace) -> bool:
+    try:
+        disk.create(node)
+    except OrchError as error:
+        print(
+            f"playground: using plain folders from {node.hostname} on, so kill will not drop unsynced data: {error}",
+            file=sys.stderr,
+        )
+        return False
+    return True
 
 
 def scrape_configuration(made: Record) -> str:
@@ -89,6 +104,8 @@ def down(name: str) -> bool:
     )
     power.end_processes(layout.nodes)
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_LIMIT_S)
+    for node in layout.nodes:
+        disk.drop_unsynced_data(node)  # saves writing what is about to be deleted
     stuck = [str(path) for path in leftovers.remove_cgroups(layout.cgroup_root)]
     network.remove(layout)
     stuck += leftovers.remove_folders(layout.run_root, layout.state_root)

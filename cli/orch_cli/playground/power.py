@@ -8,7 +8,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from orch_cli.playground import daemon, delays, faults, leftovers, network, record
+from orch_cli.playground import daemon, delays, disk, faults, leftovers, network, record
 from orch_cli.playground.layout import NodePlace
 from orch_cli.playground.processes import (
     ProcessId,
@@ -112,6 +112,7 @@ def send(found: Record, node: NodePlace, part: str, number: signal.Signals) -> i
     if part == WHOLE_NODE and number in {signal.SIGKILL, signal.SIGTERM}:
         if number == signal.SIGTERM:
             _shut_down(node)
+            disk.sync(node)
         power_off(node)
         return len(victims)
     sent = sum(identity.send(number) for identity in victims)
@@ -145,12 +146,16 @@ def _repeat(node: NodePlace, part: str, number: signal.Signals, wants: Callable[
 
 
 def power_off(node: NodePlace) -> None:
-    """Ends a node as a loss of power does: processes, memory and kernel state are gone, its disk is not.
+    """Ends a node as a loss of power does: processes, memory, kernel state and unsynced data are gone.
 
     Raises:
         FailedPrecondition: a process does not die.
         Internal: something would not go.
     """
+    # Stop first, so that no process reacts to the dead disk. Kill last, because unmounting an overlay syncs the disk.
+    for identity in processes_of([node]):
+        identity.send(signal.SIGSTOP)
+    disk.drop_unsynced_data(node)
     end_processes([node])
     stuck = [str(path) for path in leftovers.remove_cgroups(node.cgroup_parent)]
     network.remove_node(node)
@@ -163,6 +168,7 @@ def power_off(node: NodePlace) -> None:
             "look for what uses it, then repeat",
         )
     node.daemon_file.unlink(missing_ok=True)
+    disk.remount(node)
 
 
 def end_processes(nodes: Iterable[NodePlace]) -> None:
@@ -198,4 +204,5 @@ def start(found: Record, node: NodePlace) -> ProcessId | None:
             slow = faults.load(found.layout).delays
             if slow:
                 delays.apply(found.layout, slow)
+        disk.mount(node)
         return daemon.start(found, node)
