@@ -7,7 +7,7 @@ unknown have come in between, the transaction is refused as a whole, on every me
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from orch_manager.store.errors import AlreadyExists, NameTaken, ObjectNotFound, OutOfDate, TransactionError
@@ -84,7 +84,19 @@ def apply_transaction(state: State, changes: StoreChanges, index: int) -> list[E
     except TransactionError as refusal:
         _undo(state, events)
         return refusal
-    return events
+    return _net_events(events)
+
+
+def _net_events(events: list[Event]) -> list[Event]:
+    """Merges the events of each object. Its intermediate states share the final version, so nobody may see them."""
+    merged: dict[tuple[Kind, str], Event] = {}
+    for event in events:
+        key = (event.kind, event.object_id)
+        first = merged.setdefault(key, event)
+        if first is not event:
+            action = Action.DELETED if event.new is None else Action.CREATED if first.old is None else Action.UPDATED
+            merged[key] = replace(event, action=action, old=first.old)
+    return [event for event in merged.values() if event.old is not None or event.new is not None]
 
 
 def _apply_change(state: State, change: StoreChange, index: int) -> Event:

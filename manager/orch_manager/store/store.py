@@ -2,7 +2,7 @@
 
 Writers hand in functions. All that wait are run, one after the other, against the latest state, and what they change
 becomes one log entry; while that is written and synced, the next ones gather. So many small writes share each sync,
-and each is still atomic.
+and each is still atomic. An object's version is the entry's index, so its second writer waits for the next entry.
 """
 
 import asyncio
@@ -70,6 +70,7 @@ class _Batch:
             are told when it is.
         size_bytes: of the transactions.
         changes: how many objects they change.
+        written: kind and id of those objects.
     """
 
     updates: list[_Update] = field(default_factory=list)
@@ -77,6 +78,7 @@ class _Batch:
     answers: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
     size_bytes: int = 0
     changes: int = 0
+    written: set[tuple[Kind, str]] = field(default_factory=set)
 
     def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
         """Tells an update that writes nothing its result or its error, as soon as that rests on what is committed."""
@@ -307,6 +309,10 @@ class Store:
             return True
         if batch.transactions and batch.size_bytes + size_bytes > ENTRY_BYTES:
             return False  # the overlay ends with the batch, and these changes with it
+        written = transaction.written
+        if not batch.written.isdisjoint(written):
+            return False  # both changes would get the same version
+        batch.written |= written
         update.result = result
         batch.updates.append(update)
         batch.transactions.append(data)

@@ -100,6 +100,11 @@ class Transaction:
         """The time that this transaction's writes carry."""
         return self._now_unix_ms
 
+    @property
+    def written(self) -> set[tuple[AnyKind, str]]:
+        """Kind and id of every object that this transaction creates, updates or deletes."""
+        return {(undo.kind, undo.object_id) for undo in self._undo}
+
     def get(self, kind: type[T], object_id: str) -> T | None:
         """The object with an id, own writes included. Shared with all readers: not to be edited."""
         return self._overlay.get(kind, object_id)

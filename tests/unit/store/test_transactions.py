@@ -100,24 +100,22 @@ def test_a_function_that_raises_changes_nothing_and_disturbs_nobody(bench: Store
     bench.run(body)
 
 
-def test_writers_that_wait_share_an_entry_and_build_on_each_other(bench: StoreBench) -> None:
-    """Functions that wait together see what those before them wrote, and share one version."""
+def test_writers_that_wait_share_an_entry_and_build_on_each_other(
+    bench: StoreBench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Functions that wait together see what those before them wrote, and share an entry if their objects differ."""
+    monkeypatch.setattr("orch_manager.store.store._BATCH_BUDGET_S", 60)  # a busy machine must not end the batch
 
     async def body(store: Store) -> None:
-        await store.update(create(task("t1")), reason="test")
-
         def count(tx: Transaction) -> int:
-            changed = tx.edit(Task, "t1")
-            changed.slot += 1
-            tx.update(changed)
-            return changed.slot
+            number = len(tx.all(Task)) + 1
+            tx.create(task(f"t{number}"))
+            return number
 
         index = store.index
         results = await asyncio.gather(*(store.update(count, reason="test") for _ in range(150)))
         assert results == list(range(1, 151))
-        counted = store.get(Task, "t1")
-        assert counted is not None
-        assert counted.slot == 150
+        assert len(store.all(Task)) == 150
         # The first goes alone or with all others; what matters is that they did not go one by one.
         assert store.index - index <= 5
 

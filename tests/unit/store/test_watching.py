@@ -177,3 +177,22 @@ def test_a_restored_snapshot_makes_watchers_read_again(bench: StoreBench) -> Non
         assert [each.id for each in other.all(Task)] == ["t1"]
 
     asyncio.run(body())
+
+
+def test_every_visible_change_has_its_own_version(bench: StoreBench) -> None:
+    """Neither concurrent writers nor a transaction that writes an object twice show two states with one version."""
+
+    def move_twice(tx: Transaction) -> None:
+        move("t1", "intermediate")(tx)
+        move("t1", "c")(tx)
+
+    async def body(store: Store) -> None:
+        writers = (create(task("t1", node_id="a")), move("t1", "b"), move_twice, move("t1", "d"))
+        with store.watch(Task) as watch:
+            await asyncio.gather(*(store.update(writer, reason="test") for writer in writers))
+            seen = [each.new for each in watch.drain() if isinstance(each, Event) and isinstance(each.new, Task)]
+        versions = [each.meta.version_index for each in seen]
+        assert versions == sorted(set(versions))
+        assert [each.node_id for each in seen] == ["a", "b", "c", "d"]
+
+    bench.run(body)
