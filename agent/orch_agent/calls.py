@@ -172,6 +172,7 @@ class NodeCalls:
                         labels=dict(volume.labels),
                         created_at_unix_ms=unix_ms(volume.created),
                         mountpoint=volume.path,
+                        damage=volume.damage,
                         node_id=self._node.id,
                         node_hostname=self._node.hostname,
                         used_by=self._volume_users(volume.name),

@@ -67,6 +67,8 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         info = (
             describe(member) if member is not None else daemon.NodeInfoResponse(state=daemon.MEMBERSHIP_STATE_INACTIVE)
         )
+        if self._node.damage is not None:
+            info.state, info.error = daemon.MEMBERSHIP_STATE_ERROR, str(self._node.damage)
         info.hostname = self._node.hostname
         info.version = VERSION
         return info

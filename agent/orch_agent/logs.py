@@ -15,6 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO
 
+from orch_agent.damage import report_damage
 from orch_proto import defaults
 from orch_proto import node_pb2 as node_calls
 
@@ -47,9 +48,12 @@ def parse_record(raw: bytes) -> Record | None:
     match = _TIME.match(time) if isinstance(time, str) else None
     if match is None or not isinstance(text, str) or not isinstance(stream, str):
         return None
-    seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
+    try:
+        seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
+        line = text.encode("utf-8", "surrogateescape")
+    except ValueError:
+        return None
     nanoseconds = int((match[2] or "0").ljust(9, "0"))
-    line = text.encode("utf-8", "surrogateescape")
     return Record(seconds * 1_000_000_000 + nanoseconds, stream, line)
 
 
@@ -111,7 +115,10 @@ class LogReader:
             self._bytes_read += len(data)
             lines = (self._rest + data).split(b"\n")
             self._rest = lines.pop()
-            return [record for record in map(parse_record, lines) if record is not None]
+            records = [record for record in map(parse_record, lines) if record is not None]
+            if len(records) < len(lines):
+                report_damage(self._path, "unreadable log lines are skipped")
+            return records
 
     def _read_on(self) -> bytes:
         return self._handle.read(READ_BYTES) if self._handle is not None else b""

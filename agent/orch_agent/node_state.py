@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
 import secrets
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from orch_rpc.addresses import parse_address
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.identity import RESTORE_OR_LEAVE
+from orch_rpc.state_files import remove_file, write_file
 
 _ALPHABET = "0123456789abcdefghijklmnopqrstuvwxyz"
 ID_LENGTH = 25
@@ -55,34 +57,24 @@ class NodeStateFile:
         """The membership, or None for a node that is in no cluster.
 
         Raises:
-            ValueError: the file is there and cannot be understood.
+            FailedPrecondition: the file is damaged.
         """
         try:
-            text = self._path.read_text(encoding="utf-8")
+            fields = json.loads(self._path.read_bytes())
+            membership = Membership(**{**fields, "managers": tuple(str(each) for each in fields["managers"])})
+            parse_address(membership.advertise_address)
         except FileNotFoundError:
             return None
-        try:
-            fields = json.loads(text)
-            return Membership(**{**fields, "managers": tuple(str(each) for each in fields["managers"])})
-        except (TypeError, ValueError, KeyError) as error:
-            raise ValueError(
-                f"{self._path} cannot be understood ({error}); restore it from a backup, or remove it to start anew"
+        except (OSError, TypeError, ValueError, KeyError, AttributeError, InvalidArgument) as error:
+            raise FailedPrecondition(
+                f"cannot read {self._path}", f"it is damaged ({error})", RESTORE_OR_LEAVE
             ) from error
+        return membership
 
     def save(self, membership: Membership) -> None:
         """Writes the membership so that it survives power loss."""
-        aside = self._path.with_suffix(".new")
-        with aside.open("w", encoding="utf-8") as handle:
-            json.dump(asdict(membership), handle)
-            handle.flush()
-            os.fsync(handle.fileno())
-        aside.rename(self._path)
-        folder = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        write_file(self._path, json.dumps(asdict(membership)).encode())
 
     def forget(self) -> None:
         """The node is in no cluster any more."""
-        self._path.unlink(missing_ok=True)
+        remove_file(self._path)

@@ -47,7 +47,8 @@ from orch_rpc import logs, servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
-from orch_rpc.identity import IdentityStore
+from orch_rpc.identity import RESTORE_OR_LEAVE, IdentityStore
+from orch_rpc.state_files import remove_file, write_file
 from orch_runtime.kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 
 log = logs.get("orchd")
@@ -103,6 +104,8 @@ class Orchd:
         )
         self._bootstrap = options.state_dir / "bootstrap.pb"
         self._member: Member | None = None
+        #: Why the stored membership or certificate is unusable. The daemon then only answers on its socket.
+        self.damage: FailedPrecondition | None = None
         self._group: asyncio.TaskGroup
         self._stopping = asyncio.Event()
         self.remove_everything = False
@@ -132,7 +135,7 @@ class Orchd:
         log.info("orchd.started", hostname=self.hostname, state_dir=self._options.state_dir)
         try:
             async with asyncio.TaskGroup() as self._group:
-                membership = self._state.load()
+                membership = self._load_membership()
                 if membership is not None:
                     # A daemon that died while a cluster was being made goes on with that.
                     await self._enter(
@@ -165,12 +168,12 @@ class Orchd:
             membership = addresses.membership(new_id(), new_id())
             founding = await asyncio.to_thread(found_trust, membership)
             changes = founding_objects(membership, self.hostname, request, founding)
-            write_privately(self._bootstrap, changes.SerializeToString())  # the root's key is in it
+            write_file(self._bootstrap, changes.SerializeToString())  # the root's key is in it
             self._identities.save(founding.identity)
             self._state.save(membership)
             member = await self._enter(membership, Beginning(bootstrap=self._bootstrap))
             await member.until_connected("the cluster was made, but its manager did not come up")
-            self._bootstrap.unlink(missing_ok=True)
+            remove_file(self._bootstrap)
             return daemon.InitClusterResponse(
                 node_id=membership.node_id,
                 cluster_id=membership.cluster_id,
@@ -197,7 +200,7 @@ class Orchd:
                 )
             remote = parse_address(request.remote_address, "the address of the cluster's manager")
             previous = self._member
-            if previous is not None and not previous.may_rejoin(request.token):
+            if previous is None or not previous.may_rejoin(request.token):
                 self._refuse_member("cannot join a cluster")
             addresses = self._addresses(request)
             joined = await certificates.join(
@@ -231,6 +234,8 @@ class Orchd:
             FailedPrecondition: the node is in no cluster, or is a manager that the others need.
         """
         async with self._membership_change:
+            if self.damage is not None and force:
+                return self._leave_damaged()
             member = self._in_cluster("cannot leave")
             notes = []
             if member.is_manager:
@@ -242,9 +247,7 @@ class Orchd:
                         raise
             notes += await member.take_down()
             self._member = None
-            self._bootstrap.unlink(missing_ok=True)
-            self._identities.forget()
-            self._state.forget()
+            self._forget_cluster()
             return notes
 
     async def unlock_cluster(self, key: str) -> None:
@@ -335,6 +338,33 @@ class Orchd:
                 return
             await asyncio.sleep(READY_POLL_S)
 
+    def _load_membership(self) -> Membership | None:
+        try:
+            membership = self._state.load()
+            if membership is None or self._identities.load() is not None:
+                return membership
+            self.damage = FailedPrecondition(
+                f"cannot read {self._identities.folder}", "it is missing", RESTORE_OR_LEAVE
+            )
+        except FailedPrecondition as error:
+            self.damage = error
+        log.error("orchd.membership_damaged", why=str(self.damage))
+        return None
+
+    def _leave_damaged(self) -> list[str]:
+        notes = ["the cluster still lists this node: remove it on a manager with orch node rm --force"]
+        manager = self.state_dir / "manager"
+        if manager.exists():  # possibly the only copy of the cluster's state
+            notes.append(f"the manager's state was moved to {manager.rename(f'{manager}-{new_id()}')}")
+        self._forget_cluster()
+        self.damage = None
+        return notes
+
+    def _forget_cluster(self) -> None:
+        self._state.forget()  # first, because a membership without a certificate counts as damage
+        self._identities.forget()
+        remove_file(self._bootstrap)
+
     def _join_command(self, token: str, membership: Membership) -> str:
         """What brings another node into the cluster; empty where nothing can."""
         if self._options.slirp_socket is not None:
@@ -378,6 +408,8 @@ class Orchd:
         return self._member
 
     def _in_cluster(self, what: str) -> Member:
+        if self.damage is not None:
+            raise self.damage
         if self._member is None:
             raise FailedPrecondition(
                 what,
@@ -387,6 +419,8 @@ class Orchd:
         return self._member
 
     def _refuse_member(self, what: str) -> None:
+        if self.damage is not None:
+            raise self.damage
         if self._member is not None:
             raise FailedPrecondition(
                 what,
@@ -404,12 +438,6 @@ class Orchd:
         if request.data_path_address and self._options.slirp_socket is None:
             return replace(found, data_path=own_address_of(found.data_path))
         return found
-
-
-def write_privately(path: Path, content: bytes) -> None:
-    """Writes a file that nobody but root may read."""
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb") as handle:
-        handle.write(content)
 
 
 def keep_in_memory(run_dir: Path) -> None:

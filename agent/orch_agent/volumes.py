@@ -4,6 +4,7 @@ A volume is made at its first use, and takes over what the image has at that pat
 still empty (docker's rule; `nocopy` switches it off). On disk: `NAME/_data` beside `NAME/volume.json`.
 """
 
+import contextlib
 import json
 import os
 import secrets
@@ -11,10 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from orch_agent.damage import report_damage
 from orch_agent.images import files
 from orch_agent.images.clock import timestamp
 from orch_agent.images.merged import MergedTree, PathProblem, copy_into_shared
 from orch_proto.volume_drivers import VOLUME_NAME
+from orch_rpc.state_files import remove_file, sync_directory, write_file
 
 _DATA = "_data"
 _DESCRIPTION = "volume.json"
@@ -47,6 +50,8 @@ class Volume:
     labels: Mapping[str, str]
     created: str
     """RFC 3339."""
+    #: Says what is wrong with `volume.json`; empty if it is intact.
+    damage: str = ""
 
 
 def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Callable[[], None] = lambda: None) -> None:
@@ -59,7 +64,8 @@ def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Call
     source = tree.lookup(path)
     if source is None or not source.is_directory:
         return
-    on_start()
+    if tree.children(source):
+        on_start()
     copy_into_shared(tree, source, str(data))
     os.chown(data, source.status.st_uid, source.status.st_gid)
     data.chmod(source.status.st_mode & 0o7777)
@@ -84,11 +90,13 @@ class VolumeStore:
         image_layers: Sequence[str] = (),
         image_path: str = "",
         nocopy: bool = False,
+        durable: bool = True,
     ) -> Volume:
         """The volume `name`, made if missing; an existing one keeps its labels.
 
         While it is empty and `nocopy` is not set, the content of the folder `image_path` in `image_layers` (topmost
-        first) is copied into it.
+        first) is copied into it. A damaged description is rewritten. `durable` is off for anonymous volumes, which no
+        task uses after a power loss.
 
         Raises:
             InvalidVolumeName: the name is not one.
@@ -96,12 +104,15 @@ class VolumeStore:
         """
         folder = self._folder(name)
         with files.locked(self._root / ".lock"):
-            if not (folder / _DESCRIPTION).exists():
-                self._make(folder, labels or {})
+            if not folder.exists():
+                self._make(folder, labels or {}, durable=durable)
+            elif self._read(name, folder).damage:
+                (folder / _DATA).mkdir(exist_ok=True)
+                _describe(folder, labels or {}, durable=durable)
         # Copying may take long: other volumes are not made to wait for it.
         if image_layers and image_path and not nocopy:
             with files.locked(folder / ".lock"):
-                self._populate(name, folder, image_layers, image_path)
+                self._populate(name, folder, image_layers, image_path, durable=durable)
         return self._read(name, folder)
 
     def inspect(self, name: str) -> Volume:
@@ -114,8 +125,12 @@ class VolumeStore:
 
     def list(self) -> tuple[Volume, ...]:
         """All volumes, sorted by name."""
-        names = sorted(path.name for path in self._root.iterdir() if (path / _DESCRIPTION).exists())
-        return tuple(self._read(name, self._root / name) for name in names)
+        found = []
+        for folder in sorted(self._root.iterdir()):
+            if VOLUME_NAME.match(folder.name):
+                with contextlib.suppress(VolumeNotFound):  # removed meanwhile
+                    found.append(self._read(folder.name, folder))
+        return tuple(found)
 
     def remove(self, name: str, *, users: Callable[[str], Sequence[str]] | None = None) -> None:
         """Remove a volume with its content.
@@ -137,18 +152,21 @@ class VolumeStore:
             if using:
                 raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; remove the service first")
             folder.rename(trash)
+        sync_directory(self._root)
         files.remove_tree(trash)
 
-    def _make(self, folder: Path, labels: Mapping[str, str]) -> None:
+    def _make(self, folder: Path, labels: Mapping[str, str], *, durable: bool) -> None:
         stage = self._root / f".staging-{secrets.token_hex(8)}"
         data = stage / _DATA
         data.mkdir(parents=True)
         stage.chmod(0o701)
         data.chmod(0o755)
-        (stage / _DESCRIPTION).write_text(json.dumps({"labels": dict(labels), "created": timestamp()}))
+        _describe(stage, labels, durable=durable)
         stage.rename(folder)
+        if durable:
+            sync_directory(self._root)
 
-    def _populate(self, name: str, folder: Path, layers: Sequence[str], path: str) -> None:
+    def _populate(self, name: str, folder: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
         """Copy the image's folder in; a mark stands meanwhile, so that a crash on the way is repaired."""
         data = folder / _DATA
         mark = folder / _POPULATING
@@ -158,21 +176,30 @@ class VolumeStore:
         if any(data.iterdir()):
             return
         try:
-            copy_from_image(layers, path, data, on_start=mark.touch)
+            copy_from_image(layers, path, data, on_start=lambda: write_file(mark, b"", durable=durable))
         except PathProblem as error:
             raise VolumeError(f"volume {name} cannot take over {path} of the image: {error}") from error
-        mark.unlink(missing_ok=True)
+        if durable and mark.exists():
+            files.sync_tree(folder)
+            remove_file(mark)  # if a power loss brought it back, the next task would wipe the volume
+        else:
+            mark.unlink(missing_ok=True)
 
     def _read(self, name: str, folder: Path) -> Volume:
         try:
             raw = json.loads((folder / _DESCRIPTION).read_bytes())
-            return Volume(name, str(folder / _DATA), dict(raw["labels"]), raw["created"])
-        except FileNotFoundError:
-            raise VolumeNotFound(f"no volume {name!r} on this node; list them by orch volume ls") from None
-        except (ValueError, KeyError, TypeError) as error:
-            raise VolumeError(
-                f"{folder / _DESCRIPTION} is unreadable ({error!r}); restore it, or remove {folder}"
-            ) from error
+            return Volume(
+                name,
+                str(folder / _DATA),
+                {key: str(value) for key, value in raw["labels"].items()},
+                str(raw["created"]),
+            )
+        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+            if not folder.is_dir():
+                raise VolumeNotFound(f"no volume {name!r} on this node; list them by orch volume ls") from None
+        effect = "the volume keeps its data but has no labels until the next task mounts it"
+        report_damage(folder / _DESCRIPTION, effect)
+        return Volume(name, str(folder / _DATA), {}, "", damage=f"{folder / _DESCRIPTION} is damaged; {effect}")
 
     def _folder(self, name: str) -> Path:
         if not VOLUME_NAME.match(name):
@@ -180,3 +207,8 @@ class VolumeStore:
                 f"{name[:100]!r} is not a volume's name; begin with a letter or digit, then letters, digits, _ . -"
             )
         return self._root / name
+
+
+def _describe(folder: Path, labels: Mapping[str, str], *, durable: bool) -> None:
+    description = {"labels": dict(labels), "created": timestamp()}
+    write_file(folder / _DESCRIPTION, json.dumps(description).encode(), durable=durable)

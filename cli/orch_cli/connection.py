@@ -92,7 +92,7 @@ def _context_for(address: str) -> Context:
 
     wanted = str(parse_address(address))
     contexts = ContextStore()
-    every = [contexts.load(name) for name in contexts.names()]
+    every = contexts.load_intact()
     current = os.environ.get(CONTEXT_VARIABLE, "") or contexts.current()
     found = (
         [each for each in every if wanted in each.endpoints and each.name == current]

@@ -10,9 +10,8 @@ A context's file is also what is exported and imported: it is all that another m
 from __future__ import annotations
 
 import json
-import os
 import re
-import tempfile
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Final
 
 from orch_cli.errors import CliError, UsageError
 from orch_cli.local_socket import config_folder
+from orch_rpc.state_files import write_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
 _FORMAT: Final = 1
@@ -143,7 +143,7 @@ class ContextStore:
         if path.exists() and not replace:
             raise CliError(f"there is a context {context.name!r} already", "", "remove it first: orch context rm")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(path, context.to_json())
+        write_file(path, context.to_json().encode())
 
     def remove(self, name: str) -> None:
         """Forgets a context; its key is gone.
@@ -159,11 +159,34 @@ class ContextStore:
             raise CliError(f"there is no context {name!r}", "", "see them with: orch context ls") from error
 
     def current(self) -> str:
-        """The name of the context in use."""
+        """The name of the context in use.
+
+        Raises:
+            CliError: the file is damaged. Falling back to the default would send commands to the wrong cluster.
+        """
+        path = self._folder / "current"
         try:
-            return (self._folder / "current").read_text(encoding="utf-8").strip() or DEFAULT
+            name = path.read_text(encoding="utf-8", errors="replace").strip()
         except FileNotFoundError:
             return DEFAULT
+        if not _NAME.fullmatch(name):
+            choices = ", ".join([DEFAULT, *self.names()])
+            raise CliError(
+                "cannot tell which context is in use",
+                f"{path} is damaged",
+                f"run orch context use with one of: {choices}",
+            )
+        return name
+
+    def load_intact(self) -> list[Context]:
+        """Returns all contexts that can be read, and prints a warning for each of the others."""
+        found = []
+        for name in self.names():
+            try:
+                found.append(self.load(name))
+            except CliError as error:
+                print(f"warning: {error.what}: {error.why}", file=sys.stderr)
+        return found
 
     def use(self, name: str) -> None:
         """Makes a context the one in use; DEFAULT: none.
@@ -174,18 +197,4 @@ class ContextStore:
         if name != DEFAULT:
             self.load(name)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(self._folder / "current", f"{name}\n")
-
-
-def write_private(path: Path, text: str) -> None:
-    """Writes a file that only its owner may read, as a whole or not at all."""
-    descriptor, aside = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")  # made with mode 0600
-    try:
-        with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
-            stream.write(text)
-            stream.flush()
-            os.fsync(descriptor)
-        Path(aside).replace(path)
-    except BaseException:
-        Path(aside).unlink(missing_ok=True)
-        raise
+        write_file(self._folder / "current", f"{name}\n".encode())

@@ -480,12 +480,15 @@ class LocalVolume(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     NODE_HOSTNAME_FIELD_NUMBER: _builtins.int
     USED_BY_FIELD_NUMBER: _builtins.int
+    DAMAGE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     created_at_unix_ms: _builtins.int
     mountpoint: _builtins.str
     node_id: _builtins.str
     node_hostname: _builtins.str
+    damage: _builtins.str
+    """What is wrong with the volume's metadata; empty if it is intact."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -503,10 +506,11 @@ class LocalVolume(_message.Message):
         node_id: _builtins.str = ...,
         node_hostname: _builtins.str = ...,
         used_by: _abc.Iterable[_builtins.str] | None = ...,
+        damage: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,6 @@ identity beside the key of another, whatever is killed when.
 
 from __future__ import annotations
 
-import os
 import secrets
 import shutil
 import threading
@@ -20,6 +19,7 @@ from typing import Final
 from orch_rpc import certificates
 from orch_rpc.certificates import CertificateFacts, CertificateRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
+from orch_rpc.state_files import remove_file, sync_directory, write_file
 
 FOLDER_NAME: Final = "certificates"
 _CERTIFICATE: Final = "node.crt"
@@ -28,6 +28,10 @@ _ROOTS: Final = "root.crt"
 _READ_ATTEMPTS: Final = 5  # each lost race means that a newer identity was written meanwhile
 _MAX_FILE_BYTES: Final = 64 * 1024
 
+RESTORE_OR_LEAVE: Final = (
+    "restore it from a backup and restart orchd, or run orch cluster leave --force and join again as a new node; "
+    "volumes and images are kept"
+)
 REJOIN: Final = (
     "join again with a token (orch cluster join --token TOKEN HOST:2377; print one on a manager with "
     "orch cluster token worker): the node keeps its id and its volumes"
@@ -169,22 +173,21 @@ class IdentityStore:
         aside = parent / f"{folder.name}.link"
         folder.mkdir(mode=0o700)
         try:
-            _write(folder / _CERTIFICATE, identity.certificate_pem)
-            _write(folder / _KEY, identity.key_pem)
-            _write(folder / _ROOTS, identity.roots_pem)
-            _sync_folder(folder)
+            write_file(folder / _CERTIFICATE, identity.certificate_pem)
+            write_file(folder / _KEY, identity.key_pem)
+            write_file(folder / _ROOTS, identity.roots_pem)
             aside.symlink_to(folder.name)
             aside.rename(self._link)
         except BaseException:
             aside.unlink(missing_ok=True)
             shutil.rmtree(folder, ignore_errors=True)
             raise
-        _sync_folder(parent)
+        sync_directory(parent)
         self._remove_others(keep=folder.name)
 
     def forget(self) -> None:
         """Removes the identity: the node is in no cluster any more."""
-        self._link.unlink(missing_ok=True)
+        remove_file(self._link)
         self._remove_others(keep="")
 
     def _remove_others(self, *, keep: str) -> None:
@@ -196,7 +199,7 @@ class IdentityStore:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def _unusable(self, why: str) -> FailedPrecondition:
-        return FailedPrecondition(f"cannot use the identity in {self._link}", why, f"restore the folder, or {REJOIN}")
+        return FailedPrecondition(f"cannot use the identity in {self._link}", why, RESTORE_OR_LEAVE)
 
 
 class IdentitySource:
@@ -240,19 +243,3 @@ class IdentitySource:
 def _read(path: Path) -> bytes:
     with path.open("rb") as stream:
         return stream.read(_MAX_FILE_BYTES)
-
-
-def _write(path: Path, content: bytes) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as stream:
-        stream.write(content)
-        stream.flush()
-        os.fsync(descriptor)
-
-
-def _sync_folder(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

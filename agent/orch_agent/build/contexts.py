@@ -21,6 +21,7 @@ from typing import Any, Self
 from orch_agent.build.errors import BuildError
 from orch_agent.images import files
 from orch_proto.build_session import CONTEXT_BYTES_MAX, ENTRIES_MAX
+from orch_rpc.state_files import write_file
 
 FOLDERS_MAX = 50
 """Folders that are kept; the least recently used go first."""
@@ -212,7 +213,7 @@ class ReceivedContext:
         size = sum(entry[3] for entry in self._entries if len(entry) == 6)
         (self._folder / _SIZE).write_text(str(size))
         index = {"boot": _boot(), "entries": self._entries, "digests": self._digests}
-        files.write_atomically(self._folder / _INDEX, json.dumps(index).encode(), durable=False)
+        write_file(self._folder / _INDEX, json.dumps(index).encode(), durable=False)
 
 
 def _checked(entries: object) -> list[Entry]:

@@ -48,3 +48,7 @@ class LimitExceeded(ArchiveRefused):
 
 class StoreCorrupt(ImageError):
     """Raised when a file of the store is missing or unreadable although the index names it."""
+
+
+class ImageDamaged(StoreCorrupt, ImageNotFound):
+    """Raised for an image with a damaged file. It counts as missing, so that it is fetched again, which repairs it."""

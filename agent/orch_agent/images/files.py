@@ -1,10 +1,9 @@
-"""Files of the store: written aside and renamed, locked between processes, removed without following links."""
+"""Files of the store: locked between processes, removed without following links."""
 
 import contextlib
 import ctypes
 import fcntl
 import os
-import secrets
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,29 +32,6 @@ def require_room(place: Path | int, wanted_bytes: int = 0) -> None:
             f"no room for the image: it needs {max(wanted_bytes, 0) >> 20} MiB more, and the node's disk has "
             f"{free_bytes >> 20} MiB left; make room (orch system df, orch image prune --all)"
         )
-
-
-def write_atomically(path: Path, content: bytes, *, durable: bool) -> None:
-    """Replace a file as a whole: a reader sees the old content or the new, also after a crash."""
-    aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    try:
-        with aside.open("xb") as file:
-            file.write(content)
-            if durable:
-                file.flush()
-                os.fsync(file.fileno())
-        aside.rename(path)
-    except BaseException:
-        aside.unlink(missing_ok=True)
-        raise
-    if durable:
-        sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Make renames within a directory survive a loss of power."""
-    with _directory(path) as descriptor:
-        os.fsync(descriptor)
 
 
 def sync_tree(path: Path) -> None:

@@ -2,14 +2,16 @@
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from orch_agent.images import files
+from orch_agent.damage import report_damage
 from orch_agent.images.errors import StoreCorrupt
+from orch_rpc.state_files import write_file
 
 _VERSION = 1
+_BACKUP_SUFFIX = ".backup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +62,24 @@ class Index:
         )
 
 
-def read(path: Path) -> Index:
-    """Read the table; a missing file is an empty one.
+def read(path: Path, rebuild: Callable[[], Index]) -> Index:
+    """Reads the table; a missing file is an empty one. Falls back to the backup copy, then to `rebuild`.
 
     Raises:
-        StoreCorrupt: the file is not a table of a version that this program knows.
+        StoreCorrupt: the table was written by a newer version.
     """
+    if not path.exists():
+        return Index()
+    if table := _parse(path):
+        return table
+    if table := _parse(path.with_suffix(_BACKUP_SUFFIX)):
+        report_damage(path, "its backup copy is used")
+        return table
+    report_damage(path, "images have lost their names; tag, pull or load them again")
+    return rebuild()
+
+
+def _parse(path: Path) -> Index | None:
     try:
         raw = json.loads(path.read_bytes())
         if raw["version"] != _VERSION:
@@ -74,11 +88,10 @@ def read(path: Path) -> Index:
             image_id: IndexEntry(image_id, tuple(item["chain_ids"]), item["size_bytes"], item["manifest_digest"])
             for image_id, item in raw["images"].items()
         }
-        return Index(images, dict(raw["references"]), dict(raw.get("tagged_at", {})))
-    except FileNotFoundError:
-        return Index()
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise StoreCorrupt(f"{path} is unreadable ({error!r}); remove it and load the images again") from error
+        references = {name: images[image_id].id for name, image_id in raw["references"].items()}
+        return Index(images, references, dict(raw.get("tagged_at", {})))
+    except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+        return None
 
 
 def write(path: Path, index: Index, *, durable: bool) -> None:
@@ -96,4 +109,6 @@ def write(path: Path, index: Index, *, durable: bool) -> None:
         "references": dict(index.references),
         "tagged_at": {name: at for name, at in index.tagged_at.items() if name in index.references},
     }
-    files.write_atomically(path, json.dumps(raw, indent=1, sort_keys=True).encode(), durable=durable)
+    content = json.dumps(raw, indent=1, sort_keys=True).encode()
+    write_file(path.with_suffix(_BACKUP_SUFFIX), content, durable=False)  # only read if the synced file is damaged
+    write_file(path, content, durable=durable)

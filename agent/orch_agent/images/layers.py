@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from orch_agent.damage import report_damage
 from orch_agent.images import digests, files
 from orch_agent.images.compression import opened
 from orch_agent.images.digests import ByteSource, HashingReader
@@ -24,6 +25,7 @@ from orch_agent.images.read_ahead import ReadAhead
 from orch_agent.images.tarrecord import TarRecorder, is_recorded, write_recorded
 from orch_agent.images.tarstream import TarStream
 from orch_agent.images.tarwrite import write_layer
+from orch_rpc.state_files import sync_directory, write_file
 
 _FOLDER_NAME_CHARACTERS = 13  # 65 bits in base 32; a clash is detected, not assumed away
 _DESCRIPTION = "layer.json"
@@ -69,20 +71,19 @@ class LayerStore:
         return self._folder(chain_id) / _TREE
 
     def get(self, chain_id: str) -> Layer | None:
-        """The layer that completes the stack `chain_id`, or None if it is not here.
+        """The layer that completes the stack `chain_id`, or None if it is missing or its description is damaged.
 
         Raises:
-            StoreCorrupt: its description is unreadable or speaks of another stack.
+            StoreCorrupt: its description speaks of another stack.
         """
         path = self._folder(chain_id) / _DESCRIPTION
         try:
             layer = Layer(**json.loads(path.read_bytes()))
         except FileNotFoundError:
             return None
-        except (ValueError, TypeError) as error:
-            raise StoreCorrupt(
-                f"{path} is unreadable ({error}); remove that folder and load the image again"
-            ) from error
+        except (ValueError, TypeError):
+            report_damage(path, "images with this layer count as missing until they are pulled, loaded or built again")
+            return None
         if layer.chain_id != chain_id:
             raise StoreCorrupt(f"{path} belongs to {layer.chain_id}, not to {chain_id}; remove the image that has it")
         return layer
@@ -222,7 +223,7 @@ class LayerStore:
         return self._root / base64.b32encode(raw).decode().lower()[:_FOLDER_NAME_CHARACTERS]
 
     def _keep(self, stage: Path, layer: Layer) -> Layer:
-        (stage / _DESCRIPTION).write_text(json.dumps(asdict(layer)))
+        write_file(stage / _DESCRIPTION, json.dumps(asdict(layer)).encode(), durable=False)  # synced with the tree
         if self._durable:
             files.sync_tree(stage)
         folder = self._folder(layer.chain_id)
@@ -230,10 +231,13 @@ class LayerStore:
             stage.rename(folder)
         except OSError:
             # Another process was faster with the same layer; what stands there is complete, as it arrived by rename.
-            if self.get(layer.chain_id) is None:
+            if not (folder / _TREE).is_dir():
                 raise
+            if self.get(layer.chain_id) is None:
+                # Repair only the description: containers may be running on the tree.
+                write_file(folder / _DESCRIPTION, (stage / _DESCRIPTION).read_bytes(), durable=self._durable)
         if self._durable:
-            files.sync_directory(self._root)
+            sync_directory(self._root)
         return layer
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from orch_agent.images import files
+from orch_rpc.state_files import write_file
 
 STEPS_MAX = 1000
 """Remembered steps; the least recently used go first, and their layers with them."""
@@ -53,7 +53,7 @@ class StepCache:
     def put(self, key: str, step: Step, used_ns: int) -> None:
         """Remember a step, forgetting the least recently used beyond the bound."""
         path = self._path(key)
-        files.write_atomically(path, json.dumps(asdict(step)).encode(), durable=False)
+        write_file(path, json.dumps(asdict(step)).encode(), durable=False)
         _note_use(path, used_ns)
         for old in self._by_use()[STEPS_MAX:]:
             old.unlink(missing_ok=True)

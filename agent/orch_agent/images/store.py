@@ -4,7 +4,7 @@ On disk, below the store's root:
 
     blobs/sha256/HEX    config and manifest documents, by digest
     layers/SHORT/       one unpacked layer: `diff/`, and `layer.json` with its whole chain id
-    images.json         the table of images and names
+    images.json         the table of images and names; images.backup is a copy
     cache/              the layer of each build step, by what went into the step (steps.py)
     empty/              the layer of images that have none, as overlayfs needs one
     staging/            work in progress, swept when nobody works
@@ -28,16 +28,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
+from orch_agent.damage import report_damage
 from orch_agent.images import archive, digests, files, index, origin, reference, rootfs
-from orch_agent.images.errors import DigestMismatch, ImageInUse, ImageNotFound, InvalidReference, StoreCorrupt
+from orch_agent.images.errors import (
+    DigestMismatch,
+    ImageDamaged,
+    ImageError,
+    ImageInUse,
+    ImageNotFound,
+    InvalidReference,
+    StoreCorrupt,
+)
 from orch_agent.images.index import Index, IndexEntry
 from orch_agent.images.layers import LayerStore
 from orch_agent.images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS, ArchiveLimits, UnpackLimits
 from orch_agent.images.model import ConfigDocument, ImageInfo, read_config, write_config
 from orch_agent.images.steps import StepCache
+from orch_rpc.state_files import write_file
 
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{4,64})\Z")
 _SUGGESTIONS = 3
+_REPAIR = "pull, load or build the image again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,18 +110,21 @@ class ImageStore:
         Raises:
             ImageNotFound: with the nearest names, and how to get an image.
         """
-        table = index.read(self._table)
+        table = self._read_table()
         return self._info(table, self._find(table, name_or_id))
 
     def tagged_at_unix_ms(self, name: str) -> int:
         """When a name was last assigned by a build, tag, load, import or pull; 0 if unknown."""
-        table = index.read(self._table)
+        table = self._read_table()
         return table.tagged_at.get(self._canonical_in(table, name) or "", 0)
 
     def list(self) -> tuple[ImageInfo, ...]:
-        """All images, named ones first, sorted by name."""
-        table = index.read(self._table)
-        infos = [self._info(table, entry) for entry in table.images.values()]
+        """All intact images, named ones first, sorted by name."""
+        table = self._read_table()
+        infos = []
+        for entry in table.images.values():
+            with contextlib.suppress(ImageDamaged):  # logged where it is detected
+                infos.append(self._info(table, entry))
         return tuple(sorted(infos, key=lambda info: (not info.references, info.references, info.id)))
 
     def lower_dirs(self, image: ImageInfo) -> tuple[str, ...]:
@@ -127,9 +141,7 @@ class ImageStore:
         Raises:
             StoreCorrupt: a layer is missing.
         """
-        for chain_id in chain_ids:
-            if self.layers.get(chain_id) is None:
-                raise StoreCorrupt(f"the layer {chain_id} is missing from {self.root}; remove and load its image again")
+        self._require_layers(chain_ids)
         trees = tuple(str(self.layers.tree(chain_id)) for chain_id in reversed(chain_ids))
         return trees or (str(self.root / "empty"),)
 
@@ -171,7 +183,7 @@ class ImageStore:
 
     def disk_usage(self) -> Mapping[str, DiskUsage]:
         """Shared and own bytes of each image, by id."""
-        table = index.read(self._table)
+        table = self._read_table()
         users: dict[str, int] = {}
         for entry in table.images.values():
             for chain_id in entry.chain_ids:
@@ -187,7 +199,7 @@ class ImageStore:
 
     def step_layers(self) -> Mapping[str, int]:
         """Bytes of the layers that only the build cache has, by chain id."""
-        of_images = {chain for entry in index.read(self._table).images.values() for chain in entry.chain_ids}
+        of_images = {chain for entry in self._read_table().images.values() for chain in entry.chain_ids}
         of_steps = {step.chain_id for step in self.steps.records() if step.chain_id} - of_images
         return {chain: layer.size_bytes for chain in of_steps if (layer := self.layers.get(chain))}
 
@@ -302,7 +314,7 @@ class ImageStore:
             self._write_blob(raw)
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
-            table = index.read(self._table)
+            table = self._read_table()
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
             names = tuple(name for name in names if table.tagged_at.get(name, 0) <= at_ms)
@@ -323,7 +335,7 @@ class ImageStore:
         if new.digest:
             raise InvalidReference(f"cannot tag as {target!r}: a digest is computed, not given; leave out the @ part")
         with files.locked(self.root / "lock"):
-            table = index.read(self._table)
+            table = self._read_table()
             entry = self._find(table, source)
             names = (new.canonical,)
             table = table.with_image(entry, names, tagged_at_unix_ms or table.next_tag_time(names))
@@ -343,7 +355,7 @@ class ImageStore:
             ImageInUse: tasks or several names hold it, and `force` was not given.
         """
         with files.locked(self.root / "lock"):
-            table = index.read(self._table)
+            table = self._read_table()
             entry = self._find(table, name_or_id)
             names = table.names_of(entry.id)
             by_name = self._canonical_in(table, name_or_id)
@@ -381,7 +393,7 @@ class ImageStore:
     def _discard(self) -> int:
         """Move leftovers and what nothing needs to the trash; returns the bytes of layers."""
         with files.locked(self.root / "lock"):  # else a table that is just being written would be taken for a leftover
-            table = index.read(self._table)
+            table = self._read_table()
             asides = [path for folder in (self.root, self._blobs, self.root / "cache") for path in folder.glob(".*")]
             for leftover in (*self._staging.iterdir(), *asides):
                 leftover.rename(self._trash / secrets.token_hex(8))
@@ -404,6 +416,20 @@ class ImageStore:
             yield
 
     # ---- inside ---------------------------------------------------------------------------------
+
+    def _read_table(self) -> Index:
+        return index.read(self._table, self._rebuild_table)
+
+    def _rebuild_table(self) -> Index:
+        """Finds the images by their configs, so that garbage collection keeps the layers that containers use."""
+        images = {}
+        for blob in self._blobs.glob("[0-9a-f]*"):
+            image_id = f"sha256:{blob.name}"
+            with contextlib.suppress(ImageError):  # manifests are stored here too
+                chains = digests.chain_ids(read_config(self._read_blob(image_id)).diff_ids)
+                size_bytes = sum(layer.size_bytes for layer in map(self.layers.get, chains) if layer)
+                images[image_id] = IndexEntry(image_id, chains, size_bytes)
+        return Index(images)
 
     def _find(self, table: Index, name_or_id: str) -> IndexEntry:
         canonical = self._canonical_in(table, name_or_id)
@@ -448,6 +474,7 @@ class ImageStore:
 
     def _info(self, table: Index, entry: IndexEntry) -> ImageInfo:
         document = read_config(self._read_blob(entry.id))
+        self._require_layers(entry.chain_ids)
         return ImageInfo(
             id=entry.id,
             references=_familiar(table.names_of(entry.id)),
@@ -459,23 +486,29 @@ class ImageStore:
             manifest_digest=entry.manifest_digest,
         )
 
+    def _require_layers(self, chain_ids: tuple[str, ...]) -> None:
+        for chain_id in chain_ids:
+            if self.layers.get(chain_id) is None:
+                raise ImageDamaged(f"the layer {chain_id} in {self.root} is missing or damaged; {_REPAIR}")
+
     def _read_blob(self, digest: str) -> bytes:
         path = self._blobs / digests.hex_of(digest)
         try:
             raw = path.read_bytes()
         except FileNotFoundError:
-            raise StoreCorrupt(f"{path} is missing; remove the image and load it again") from None
+            raise ImageDamaged(f"{path} is missing; {_REPAIR}") from None
         if digests.of_bytes(raw) != digest:
-            raise StoreCorrupt(f"{path} is damaged: its content has another digest; remove the image and load it again")
+            report_damage(path, f"its image is unusable; {_REPAIR}")
+            raise ImageDamaged(f"{path} is damaged: its content has another digest; {_REPAIR}")
         return raw
 
     def _write_blob(self, raw: bytes) -> str:
         digest = digests.of_bytes(raw)
         path = self._blobs / digests.hex_of(digest)
-        if path.exists():
+        if self.find_blob(digest) is not None:
             os.utime(path)
         else:
-            files.write_atomically(path, raw, durable=self._durable)
+            write_file(path, raw, durable=self._durable)
         return digest
 
 

@@ -12,6 +12,7 @@ from collections.abc import Container
 from pathlib import Path
 
 from orch_rpc import logs
+from orch_rpc.state_files import sync_directory, write_file
 
 log = logs.get("task")
 
@@ -30,13 +31,8 @@ class Completions:
         """Records a completion and blocks until it is on disk. A failure is only logged."""
         try:
             self._root.mkdir(mode=0o700, exist_ok=True)
-            (self._root / task_id).touch()
-            for path in (self._root / task_id, self._root, self._root.parent):
-                descriptor = os.open(path, os.O_RDONLY)
-                try:
-                    os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
+            write_file(self._root / task_id, b"")
+            sync_directory(self._root.parent)
         except OSError as error:
             log.warning("task.completion_not_saved", task=task_id, why=str(error))
 
@@ -48,5 +44,5 @@ class Completions:
     def retain(self, task_ids: Container[str]) -> None:
         """Forgets all other tasks, such as those that were removed while the node was down."""
         for path in list(self._root.glob("*")):
-            if path.name not in task_ids:
+            if path.name.lstrip(".").partition(".")[0] not in task_ids:  # spares a write in progress
                 self.discard(path.name)

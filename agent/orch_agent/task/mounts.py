@@ -193,6 +193,7 @@ def _volume(
             image_layers=lower_dirs,
             image_path=target,
             nocopy=mount.volume.no_copy or point is not None,
+            durable=bool(mount.source),
         )
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from orch_agent.damage import report_damage
 from orch_agent.task import files
 from orch_agent.task import needs as task_needs
 from orch_agent.task.needs import Needs
@@ -92,16 +93,30 @@ class Records:
         for folder in sorted(self._root.iterdir()):
             try:
                 task = objects.Task.FromString((folder / _TASK).read_bytes())
-                status_file = folder / _STATUS
-                status = types.TaskStatus.FromString(status_file.read_bytes()) if status_file.exists() else None
                 needs_file = folder / _NEEDS
                 needs = task_needs.from_bytes(needs_file.read_bytes()) if needs_file.exists() else Needs()
             except (OSError, DecodeError) as error:
                 log.warning("record.unreadable", task=folder.name, why=str(error))
                 files.remove_task_files(folder)
                 continue
-            records.append(Record(task, status, needs, (folder / _TOLD).exists()))
+            if task.id != folder.name or not task.HasField("spec"):  # an empty or truncated message may still parse
+                log.warning("record.unreadable", task=folder.name, why=f"{_TASK} is incomplete")
+                files.remove_task_files(folder)
+                continue
+            records.append(Record(task, _read_status(folder / _STATUS), needs, (folder / _TOLD).exists()))
         return records
+
+
+def _read_status(path: Path) -> types.TaskStatus | None:
+    """Returns the stored status; None if there is none. A damaged one must not let the task start a second time."""
+    if not path.exists():
+        return None
+    with contextlib.suppress(OSError, DecodeError):
+        status = types.TaskStatus.FromString(path.read_bytes())
+        if status.state:
+            return status
+    report_damage(path, "the task counts as started; its container decides its state")
+    return types.TaskStatus(state=types.TASK_STATE_RUNNING)
 
 
 def _replace(path: Path, data: bytes) -> None:

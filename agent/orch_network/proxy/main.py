@@ -22,7 +22,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from orch_network.errors import NetworkFailure
+from orch_network.errors import InvalidRequest, NetworkFailure
 from orch_network.keeper_store import KeeperStore
 from orch_network.kernel.inotify import watch_folder
 from orch_network.limits import PROXY_DRAIN_S
@@ -71,7 +71,7 @@ class Proxy:
     # ---- ports -----------------------------------------------------------------------------------------------------
     def adopt(self, kept: dict[str, int]) -> None:
         """Go on with the listening sockets of an earlier process."""
-        wanted = {port.name: port for port in read_ports(self._folder)}
+        wanted = self._wanted_ports()
         for name, fd in kept.items():
             sock = socket.socket(fileno=fd)
             if name in wanted:
@@ -81,13 +81,20 @@ class Proxy:
                 self._keeper.drop(name)
         self.update()
 
+    def _wanted_ports(self) -> dict[str, ProxiedPort]:
+        try:
+            return {port.name: port for port in read_ports(self._folder)}
+        except InvalidRequest as failure:
+            log("ports_file_damaged", why=failure)
+            return {name: listener.port for name, listener in self._listeners.items()}
+
     def update(self) -> None:
         """Listen at the ports that are wanted now."""
         if self._is_draining:
             if not os.path.exists(f"{self._folder}/{FILE_NAME}"):  # the node has left its cluster
                 self._loop.stop()
             return
-        wanted = {port.name: port for port in read_ports(self._folder)}
+        wanted = self._wanted_ports()
         for name in self._listeners.keys() - wanted.keys():
             listener = self._listeners.pop(name)
             self._loop.forget(listener.socket.fileno())

@@ -202,12 +202,19 @@ def read_request(directory: str) -> dict[str, object]:
 
 
 def load_container(container_id: str, directory: str) -> Container | None:
-    """Read a container back from its files; None if it was never committed."""
+    """Read a container back from its files; None if it was never committed or the files are damaged."""
     try:
-        with open(f"{directory}/state.json", "rb") as file:
-            state = json.load(file)
-    except (FileNotFoundError, ValueError):
+        return _read_container(container_id, directory)
+    except FileNotFoundError:
         return None
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        log_failure(f"removing container {container_id}, whose state is damaged", error)
+        return None
+
+
+def _read_container(container_id: str, directory: str) -> Container:
+    with open(f"{directory}/state.json", "rb") as file:
+        state = json.load(file)
     plan = state.pop("request")["plan"]
     try:
         with open(f"{directory}/status.json", "rb") as file:

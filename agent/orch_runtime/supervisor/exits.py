@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 
+from orch_runtime.supervisor.failures import log_failure
+
 JOURNAL_CONSUME_BYTES = 64 << 10
+_READ_BYTES = 65536
 
 
 class ExitJournal:
@@ -35,14 +38,20 @@ class ExitJournal:
 
     def _read_file(self, entries: list[tuple[int, int, int, int]]) -> None:
         while True:
-            data = os.pread(self._fd, 65536, self._offset)
+            data = os.pread(self._fd, _READ_BYTES, self._offset)
             end = data.rfind(b"\n") + 1
+            if not end and len(data) == _READ_BYTES:
+                end = len(data)  # garbage must not block the entries behind it
             if not end:
                 return
             self._offset += end
             for line in data[:end].splitlines():
-                pid, start, status, when = line.split()
-                entries.append((int(pid), int(start), int(status), int(when)))
+                try:
+                    pid, start, status, when = map(int, line.split())
+                except ValueError as error:
+                    log_failure(f"skipping a damaged line of {self._path}", error)
+                else:
+                    entries.append((pid, start, status, when))
 
     def consumed(self) -> int:
         """Return the offset to report to the keeper, or 0 while the journal is small."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.verbs import Verb
+from orch_rpc.state_files import replacing
 
 if TYPE_CHECKING:
     from orch_proto.daemon_pb2 import RestoreClusterRequest
@@ -127,9 +128,8 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
     from orch_rpc.backups import write_part
 
     path: Path = arguments.file
-    aside = path.with_name(f".{path.name}.part")
     try:
-        with os.fdopen(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb") as stream:
+        with replacing(path) as stream:
             async with control(arguments.host) as stub:
                 with calling("make a backup"):
                     last = ""
@@ -138,14 +138,9 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
                         write_part(stream, part)
             if last != "trailer":
                 raise CliError("cannot make a backup", "the manager ended before the backup did", "repeat it")
-            stream.flush()
-            os.fsync(stream.fileno())
             size = stream.tell()
-        aside.rename(path)
     except OSError as error:
         raise CliError("cannot write the backup", f"{path}: {error.strerror or error}", "name another file") from error
-    finally:
-        aside.unlink(missing_ok=True)
     print(f"The state of the cluster is in {path} ({size} bytes).")
     print("It holds every secret and the cluster's keys in the clear: keep it where only you can read it.")
     return EXIT_OK

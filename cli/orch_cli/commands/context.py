@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from orch_cli.connection import default_host
-from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json, write_private
+from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.verbs import Verb
+from orch_rpc.state_files import write_file
 
 CONTEXTS: Final = Listing(
     columns=(
@@ -227,7 +228,7 @@ def write_context(context: Context, path: str) -> None:
         return
     if os.path.exists(path):
         raise UsageError(f"cannot write {path}", "it exists", "remove it, or name another file")
-    write_private(Path(path), context.to_json())
+    write_file(Path(path), context.to_json().encode())
     print(path)
     note("whoever has this file is this user: a private key is in it (mode 0600)")
 

@@ -53,6 +53,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         for volume in answer.result.volume_list.volumes
     ]
     print_listing(VOLUMES, sorted(rows, key=lambda row: (natural_key(row["Name"]), row["Node"])), arguments)
+    for answer in answers:
+        for volume in answer.result.volume_list.volumes:
+            if volume.damage:
+                print(f"warning: volume {volume.name} on {answer.node_hostname}: {volume.damage}", file=sys.stderr)
     return EXIT_OK
 
 

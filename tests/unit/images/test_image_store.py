@@ -124,8 +124,8 @@ def test_damage_is_named(store: ImageStore) -> None:
     blob.write_bytes(blob.read_bytes() + b" ")
     with pytest.raises(StoreCorrupt, match="damaged"):
         store.resolve("a")
-    (store.root / "images.json").write_text("{")
-    with pytest.raises(StoreCorrupt, match=r"images\.json is unreadable"):
+    (store.root / "images.json").write_text('{"version": 2}')
+    with pytest.raises(StoreCorrupt, match=r"images\.json has version 2"):
         store.list()
 
 

@@ -1,0 +1,56 @@
+"""Durable writes: sync the file, rename it, sync its folder. docs/state-files.md lists the files."""
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+
+@contextlib.contextmanager
+def replacing(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
+    """Yields a stream whose content atomically replaces a file when the block ends without an error.
+
+    Args:
+        path: the file. Only its owner can read it afterwards.
+        durable: whether to wait for the disk. Turn it off only for data that is expendable after a power loss.
+
+    Raises:
+        OSError: the write failed; the file has its old or its new content.
+    """
+    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with os.fdopen(descriptor, "wb") as stream:
+            yield stream
+            if durable:
+                stream.flush()
+                os.fsync(descriptor)
+        temporary.replace(path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+    if durable:
+        sync_directory(path.parent)
+
+
+def write_file(path: Path, content: bytes, *, durable: bool = True) -> None:
+    """Atomically replaces a file with `content`; see `replacing`."""
+    with replacing(path, durable=durable) as stream:
+        stream.write(content)
+
+
+def remove_file(path: Path) -> None:
+    """Removes a file, if it exists, so that a power loss cannot bring it back."""
+    with contextlib.suppress(FileNotFoundError):
+        path.unlink()
+        sync_directory(path.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Makes the creations, renames and removals in a directory survive a power loss."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
