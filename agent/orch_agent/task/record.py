@@ -99,7 +99,7 @@ class Records:
                 log.warning("record.unreadable", task=folder.name, why=str(error))
                 files.remove_task_files(folder)
                 continue
-            if task.id != folder.name or not task.HasField("spec"):  # an empty or truncated message may still parse
+            if task.id != folder.name or not task.desired_state:  # an empty or truncated message may still parse
                 log.warning("record.unreadable", task=folder.name, why=f"{_TASK} is incomplete")
                 files.remove_task_files(folder)
                 continue

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, TypeVar
 from orch_manager.store import fragments
 from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
-from orch_manager.store.schema import Kind, T
+from orch_manager.store.schema import AnyKind, Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import Reader, State
 from orch_manager.store.transaction import Overlay, Transaction
@@ -78,7 +78,7 @@ class _Batch:
     answers: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
     size_bytes: int = 0
     changes: int = 0
-    written: set[tuple[Kind, str]] = field(default_factory=set)
+    written: set[tuple[AnyKind, str]] = field(default_factory=set)
 
     def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
         """Tells an update that writes nothing its result or its error, as soon as that rests on what is committed."""

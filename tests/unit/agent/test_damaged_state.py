@@ -81,7 +81,7 @@ def test_task_record(tmp_path: Path, damage: Damage) -> None:
     """A damaged task is dropped. A task with a damaged status still counts as started."""
     records = Records(tmp_path)
     for name in "ab":
-        task = Task(id=name)
+        task = Task(id=name, desired_state=TASK_STATE_RUNNING)
         task.spec.container.image = "image"
         records.write_task(task, Needs())
         records.write_status(name, TaskStatus(state=TASK_STATE_RUNNING))
