@@ -15,7 +15,7 @@ from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.version import VERSION
-from orch_rpc.errors import InvalidArgument
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -23,6 +23,7 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 class NodeDaemon(Protocol):
     """What the API asks of the daemon."""
 
+    damage: FailedPrecondition | None
     hostname: str
 
     @property

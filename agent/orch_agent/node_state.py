@@ -9,7 +9,7 @@ from pathlib import Path
 
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
-from orch_rpc.identity import RESTORE_OR_LEAVE
+from orch_rpc.identity import RESTORE_OR_LEAVE, IdentityStore
 from orch_rpc.state_files import remove_file, write_file
 
 _ALPHABET = "0123456789abcdefghijklmnopqrstuvwxyz"
@@ -70,6 +70,21 @@ class NodeStateFile:
                 f"cannot read {self._path}", f"it is damaged ({error})", RESTORE_OR_LEAVE
             ) from error
         return membership
+
+    def load_verified(self, identities: IdentityStore) -> Membership | None:
+        """Like `load`, but also raises FailedPrecondition if a member's certificate is missing or damaged."""
+        membership = self.load()
+        if membership is not None and identities.load() is None:
+            raise FailedPrecondition(f"cannot read {identities.folder}", "it is missing", RESTORE_OR_LEAVE)
+        return membership
+
+    def set_manager_state_aside(self) -> list[str]:
+        """Renames the manager's state, which may be the cluster's only copy. Returns notes for the user."""
+        manager = self._path.with_name("manager")
+        if not manager.exists():
+            return []
+        kept = manager.rename(f"{manager}-{new_id()}")
+        return [f"the manager's state was moved to {kept}"]
 
     def save(self, membership: Membership) -> None:
         """Writes the membership so that it survives power loss."""

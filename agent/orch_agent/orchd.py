@@ -47,7 +47,7 @@ from orch_rpc import logs, servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
-from orch_rpc.identity import RESTORE_OR_LEAVE, IdentityStore
+from orch_rpc.identity import IdentityStore
 from orch_rpc.state_files import remove_file, write_file
 from orch_runtime.kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 
@@ -235,7 +235,9 @@ class Orchd:
         """
         async with self._membership_change:
             if self.damage is not None and force:
-                return self._leave_damaged()
+                notes = self._state.set_manager_state_aside()
+                self._forget_cluster()
+                return [*notes, "the cluster still lists this node: remove it on a manager with orch node rm --force"]
             member = self._in_cluster("cannot leave")
             notes = []
             if member.is_manager:
@@ -316,8 +318,6 @@ class Orchd:
         self.remove_everything = remove_everything
         self._stopping.set()
 
-    # ---- inside ------------------------------------------------------------------------------------
-
     def _power_down(self) -> None:
         self._is_powering_down = True
         self._stopping.set()
@@ -340,27 +340,14 @@ class Orchd:
 
     def _load_membership(self) -> Membership | None:
         try:
-            membership = self._state.load()
-            if membership is None or self._identities.load() is not None:
-                return membership
-            self.damage = FailedPrecondition(
-                f"cannot read {self._identities.folder}", "it is missing", RESTORE_OR_LEAVE
-            )
+            return self._state.load_verified(self._identities)
         except FailedPrecondition as error:
             self.damage = error
         log.error("orchd.membership_damaged", why=str(self.damage))
         return None
 
-    def _leave_damaged(self) -> list[str]:
-        notes = ["the cluster still lists this node: remove it on a manager with orch node rm --force"]
-        manager = self.state_dir / "manager"
-        if manager.exists():  # possibly the only copy of the cluster's state
-            notes.append(f"the manager's state was moved to {manager.rename(f'{manager}-{new_id()}')}")
-        self._forget_cluster()
-        self.damage = None
-        return notes
-
     def _forget_cluster(self) -> None:
+        self.damage = None
         self._state.forget()  # first, because a membership without a certificate counts as damage
         self._identities.forget()
         remove_file(self._bootstrap)

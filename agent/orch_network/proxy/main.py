@@ -85,7 +85,7 @@ class Proxy:
         try:
             return {port.name: port for port in read_ports(self._folder)}
         except InvalidRequest as failure:
-            log("ports_file_damaged", why=failure)
+            write_event(ERROR, "proxy.ports_file_damaged", why=failure)
             return {name: listener.port for name, listener in self._listeners.items()}
 
     def update(self) -> None:

@@ -211,7 +211,7 @@ def test_a_damaged_identity_is_refused_by_name(tmp_path: Path) -> None:
     source = IdentitySource(store, errors.append)
     before = source.current()
     (store.folder / "node.key").unlink()
-    with pytest.raises(FailedPrecondition, match=r"node\.key is missing; restore the folder, or join again"):
+    with pytest.raises(FailedPrecondition, match=r"node\.key is missing; restore it .* leave --force and join"):
         store.load()
     assert source.current() is before
     (tmp_path / "elsewhere").mkdir()
