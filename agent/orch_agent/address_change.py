@@ -13,12 +13,12 @@ from dataclasses import asdict, dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 
-from orch_agent.images.files import write_atomically
 from orch_agent.node_state import Membership
 from orch_network.errors import KernelError
 from orch_network.features import addresses_by_link
 from orch_rpc import logs
 from orch_rpc.addresses import parse_address
+from orch_rpc.state_files import write_file
 
 log = logs.get("network")
 #: The host's addresses by interface name.
@@ -107,5 +107,5 @@ class AddressTracker:
             if (name := _interface_of(host, interfaces))
         }
         if origins != saved:
-            write_atomically(self._path, json.dumps(origins, default=asdict).encode(), durable=True)
+            write_file(self._path, json.dumps(origins, default=asdict).encode())
         return origins
