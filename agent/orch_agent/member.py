@@ -292,6 +292,7 @@ class Member:
                 root=str(self._places.runtime_root),
                 cgroup_parent=self._options.cgroup_parent,
                 wards={"network": network_command(root=self._places.network_root, node=self._options.hostname)},
+                launch_prefix=scope.launch_prefix() if scope else (),
                 wards_on_demand={PROXY_WARD: proxy_command(root=self._places.network_root)},
             )
 

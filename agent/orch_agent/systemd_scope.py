@@ -13,6 +13,7 @@ systemd removes the scope when its last process exits.
 from __future__ import annotations
 
 import contextlib
+import shlex
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -36,6 +37,17 @@ _PROPERTIES = (
     # Matters only if orchd is not running when the host shuts down.
     f"TimeoutStopSec={defaults.STOP_GRACE_MS}ms",
 )
+#: What the keeper and its descendants get in place of the settings of orchd.service.
+_KEEPER_PROPERTIES = (
+    "Description=orch container runtime launcher",
+    "Type=oneshot",
+    "LimitNOFILE=1048576",
+    "LimitNPROC=infinity",
+    "OOMScoreAdjust=-500",
+    "UMask=0077",
+    "SyslogIdentifier=orch-runtime",
+    "SyslogLevel=err",
+)
 #: Processes fork while they are being moved, so moving repeats until none is left.
 _MOVE_ROUNDS = 10
 
@@ -51,6 +63,17 @@ class ContainerScope:
     def cgroup_parent(self) -> str:
         """The cgroup that holds the containers' cgroups."""
         return f"/{_SLICE}/{self.unit}/tasks"
+
+    def launch_prefix(self) -> list[str]:
+        """Returns a command prefix that runs a program in the scope, outside of orchd's sandbox.
+
+        A child of orchd could never shed its seccomp filter, capability bounding set and ``no_new_privs``, and would
+        pass them on to every container. So systemd starts the program. Use it within `adopting_keeper`.
+        """
+        files = (mount / _SLICE / self.unit / _RUNTIME_LEAF / "cgroup.procs" for mount in _service_cgroups())
+        script = "".join(f"echo 0 >{shlex.quote(str(file))} && " for file in files) + 'exec "$@"'
+        command = ["systemd-run", "--quiet", "--collect", f"--unit={self.unit.removesuffix('.scope')}-launcher"]
+        return [*command, *(f"--property={each}" for each in _KEEPER_PROPERTIES), "sh", "-c", script, "sh"]
 
     @contextlib.contextmanager
     def adopting_keeper(self) -> Iterator[None]:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from orch_agent.systemd_scope import SCOPE_VARIABLE
 from orch_runtime.capabilities import NUMBERS
 
 MAX_DEVICES = 1024
@@ -18,7 +19,9 @@ _STANDARD = frozenset({"null", "zero", "full", "random", "urandom", "tty"})
 
 def own_capabilities() -> frozenset[str]:
     """What this node can give at most: a daemon in a container of somebody else's lacks some capabilities itself."""
-    for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
+    # With a scope, containers descend from systemd and not from the sandboxed daemon.
+    ancestor = "1" if os.environ.get(SCOPE_VARIABLE) else "self"
+    for line in Path(f"/proc/{ancestor}/status").read_text(encoding="ascii").splitlines():
         if line.startswith("CapPrm:"):
             mask = int(line.split()[1], 16)
             return frozenset(name for name, number in NUMBERS.items() if mask >> number & 1)

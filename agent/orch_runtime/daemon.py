@@ -128,11 +128,13 @@ def ensure_keeper(
     wards: Mapping[str, Sequence[str]] | None = None,
     wards_on_demand: Mapping[str, Sequence[str]] | None = None,
     pool_size: int = DEFAULT_POOL_SIZE,
+    launch_prefix: Sequence[str] = (),
     timeout_s: float = 60.0,
 ) -> None:
     """Start the keeper of `root` unless it runs, and return when its supervisor accepts connections.
 
     A supervisor that runs older code than this is replaced by one that takes over its containers.
+    `launch_prefix` goes before the command that starts the keeper.
 
     Raises:
         Unavailable: it does not answer in time; its log says why.
@@ -146,7 +148,7 @@ def ensure_keeper(
     log_path = f"{root}/keeper.log"
     command = keeper_argv(root, cgroup_parent, wards=wards, wards_on_demand=wards_on_demand, pool_size=pool_size)
     # By a process of its own: forking the caller is not safe, as gRPC's threads may hold locks at that moment.
-    launcher = [sys.executable, "-I", "-m", "orch_runtime.daemon", log_path, *command]
+    launcher = [*launch_prefix, sys.executable, "-I", "-m", "orch_runtime.daemon", log_path, *command]
     subprocess.run(launcher, check=True, timeout=timeout_s, stdin=subprocess.DEVNULL)
     while not (keeper_runs(root) and answers(root)):
         if time.monotonic() > deadline:
