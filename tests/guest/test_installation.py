@@ -1,0 +1,207 @@
+"""Follows docs/guides/install.md on two hosts that boot with systemd, from installation to removal."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import wait_for
+from cluster.test_upgrade import PREVIOUS_RELEASE
+from guest.hosts import Host, booted
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+LIMIT_S = 300
+#: On systemd-analyze's scale from 0 to 100.
+MAX_EXPOSURE = 60
+INSTALL = "umask 027 && chmod -R o-rwx orch && orch/deploy/install.sh"
+DOCKERFILE = """\
+FROM scratch
+COPY busybox /bin/busybox
+RUN ["/bin/busybox", "sh", "-c", "/bin/busybox --install -s /bin; echo hello >/index.html"]
+"""
+WEB = """\
+services:
+  web:
+    image: box:1
+    init: true
+    command: [httpd, -f, -p, "80", -h, /]
+    ports: ["8080:80"]
+    deploy: {mode: global, resources: {limits: {memory: 64M}}}
+"""
+PRIVILEGED = """\
+services:
+  tool:
+    image: box:1
+    init: true
+    command: [sleep, "3600"]
+    privileged: true
+    volumes: ["memory:/data"]
+    deploy: {placement: {constraints: [node.hostname == node2]}}
+volumes:
+  memory: {driver_opts: {type: tmpfs, device: tmpfs}}
+"""
+
+
+def test_the_life_of_two_hosts(tmp_path: Path, busybox: str) -> None:
+    """A cluster survives an upgrade, a firewall, reboots and a power cut, and its removal leaves nothing behind."""
+    with booted(2, tmp_path) as (manager, worker):
+        try:
+            with ThreadPoolExecutor() as pool:
+                fresh = pool.submit(install, worker)
+                start_previous_release(manager, Path(busybox))
+                upgrade(manager)
+                fresh.result()
+            for step in STEPS:
+                print(time.strftime("%T"), step.__name__, flush=True)
+                step(manager, worker)
+        finally:
+            for host in (manager, worker):
+                (tmp_path / f"{host.name}.journal").write_text(host.run("journalctl", check=False))
+
+
+def install(host: Host) -> None:
+    """The daemon answers as soon as the installer returns."""
+    host.check_out()
+    host.run("mkdir /etc/systemd/system/orchd.service.d")
+    host.write("/etc/systemd/system/orchd.service.d/override.conf", "[Service]\nEnvironment=ORCHD_ALLOW=privileged\n")
+    assert "orch cluster init" in host.run(f"{INSTALL} && test -S /run/orch/orchd.sock")
+    _assert_usable_without_root(host)
+
+
+def start_previous_release(host: Host, busybox: Path) -> None:
+    host.check_out(PREVIOUS_RELEASE)
+    host.run(INSTALL)
+    # That release's installer does not wait for the daemon.
+    wait_for(lambda: host.run("orch node info", check=False), "the daemon answers", LIMIT_S)
+    # On a busy virtual host, its time limit for the runtime's start is too short. A restart completes the cluster.
+    host.run("orch cluster init || systemctl restart orchd")
+    _wait_for_nodes(host, "Ready")
+    host.run("mkdir box && cat >box/busybox && chmod 755 box/busybox", stdin=busybox.read_bytes())
+    host.write("box/Dockerfile", DOCKERFILE)
+    host.write("web.yml", WEB)
+    host.run("orch build -t box:1 box && orch deploy --name site web.yml")
+    _wait_for_site(host)
+
+
+def upgrade(host: Host) -> None:
+    """An upgrade keeps the containers, and repairs the permissions of the previous installation."""
+    before = host.run("pgrep httpd")
+    host.check_out()
+    output = host.run(INSTALL)
+    assert "upgraded" in output
+    assert "cluster init" not in output
+    _assert_usable_without_root(host)
+    _wait_for_site(host)
+    assert host.run("pgrep httpd") == before
+
+
+def join_behind_firewall(manager: Host, worker: Host) -> None:
+    """Joining, published ports and the overlay work behind the guide's firewall."""
+    for host in (manager, worker):
+        host.run("cp orch/deploy/firewall.nft /etc/nftables.conf && systemctl enable --now nftables")
+    worker.run(manager.run("orch cluster token worker | grep -o 'orch cluster join.*'"))
+    _wait_for_site(manager, worker)
+    assert "swap" not in manager.run("orch node ps --no-trunc node2")
+    manager.run("orch doctor network")
+
+
+def check_sandbox(manager: Host, worker: Host) -> None:
+    """The daemon is confined, but a privileged container is as unconfined as root on the host."""
+    worker.run(f"systemd-analyze security --threshold={MAX_EXPOSURE} orchd")
+    manager.write("admin.yml", PRIVILEGED)
+    manager.run("orch deploy --name admin admin.yml")
+    status = 'grep -E "^(CapBnd|NoNewPrivs|Seccomp):" /proc/self/status'
+    actions = "mount -t tmpfs none /data && unshare -U true && head -c1 /dev/ubda >/data/x && chmod u+s /data/x"
+    assert manager.run(f"orch exec admin_tool sh -c '{actions} && {status}'") == worker.run(status)
+    manager.run("orch cp admin.yml admin_tool:/data/ && orch top admin_tool && orch stack rm admin")
+
+
+def restart_daemons(manager: Host, worker: Host) -> None:
+    """A restart stops no container and causes no warning. The manager answers when the restart returns."""
+    before = [host.run("pgrep httpd") for host in (manager, worker)]
+    manager.run("systemctl restart orchd && orch node ls")
+    worker.run("systemctl restart orchd")
+    assert "left-over" not in worker.run("journalctl -u orchd")
+    assert [host.run("pgrep httpd") for host in (manager, worker)] == before
+
+
+def fill_run_directory(manager: Host, worker: Host) -> None:
+    """A node is unhealthy while /run is full."""
+    worker.run("fallocate -l $(df -B1 --output=avail /run | tail -1) /run/filler")
+    _wait_for_nodes(manager, "Ready", "Unhealthy")
+    worker.run("rm /run/filler")
+    _wait_for_nodes(manager, "Ready", "Ready")
+
+
+def reboot_each(manager: Host, worker: Host) -> None:
+    """Tasks return after a reboot, and the journal keeps every process's lines with their priorities."""
+    for host in (worker, manager):
+        host.reboot()
+        _wait_for_site(manager, worker)
+    entries = [json.loads(line) for line in worker.run("journalctl -b -1 -u 'orch*' -o json").splitlines()]
+    for text, priority in (
+        ("orchd.started", "6"),
+        ("keeper: started", "6"),
+        ("supervisor: started", "6"),
+        ('network: {"event": "started"', "6"),
+        ("node.unhealthy", "3"),
+    ):
+        assert {entry["PRIORITY"] for entry in entries if text in entry["MESSAGE"]} == {priority}, text
+
+
+def cut_power(manager: Host, worker: Host) -> None:
+    """Tasks return after both hosts lose power, and the last acknowledged write is kept."""
+    manager.run("echo value | orch secret create last-write -")
+    for host in (manager, worker):
+        host.power_off()
+    for host in (manager, worker):
+        host.power_on()
+    for host in (manager, worker):
+        host.wait_for_boot()
+    _wait_for_site(manager, worker)
+    assert "last-write" in manager.run("orch secret ls")
+
+
+def remove(manager: Host, worker: Host) -> None:
+    """The guide's steps leave no process, mount, cgroup, link, firewall table or unit."""
+    for host, leave in ((worker, "orch cluster leave"), (manager, "orch cluster leave --force")):
+        host.run(f"{leave} && systemctl disable --now orchd")
+        host.run("rm -r /opt/orch /usr/local/bin/orch /etc/systemd/system/orchd.service* /run/orch /var/lib/orch")
+        host.run("systemctl daemon-reload && groupdel orch")
+        state = host.run(
+            "ps -eo args; cat /proc/mounts; find /sys/fs/cgroup -type d; ip link; nft list tables; systemctl --all"
+        )
+        assert [line for line in state.splitlines() if any(name in line for name in ("orch", "orn-", "httpd"))] == []
+
+
+STEPS = (join_behind_firewall, check_sandbox, restart_daemons, fill_run_directory, reboot_each, cut_power, remove)
+
+
+def _assert_usable_without_root(host: Host) -> None:
+    host.run("usermod -aG orch admin && su - admin -c 'orch node info && cat /opt/orch/share/docs/README.md'")
+
+
+def _wait_for_nodes(manager: Host, *statuses: str) -> None:
+    command = "orch node ls --format '{{.Status}}'"
+    wait_for(lambda: tuple(manager.run(command, check=False).split()) == statuses, f"nodes are {statuses}", LIMIT_S)
+
+
+def _wait_for_site(*hosts: Host) -> None:
+    """Waits until each host runs a web server and answers a client outside the cluster. The first is the manager."""
+
+    def serves(host: Host) -> bool:
+        # Several connections, so that the balancer also picks the other host's task.
+        curl = ["curl", "--silent", "--noproxy", "*", "--max-time", "10", *[f"http://{host.address}:8080/"] * 6]
+        pages = subprocess.run(["nsenter", f"--net={host.namespace}", *curl], capture_output=True, check=False).stdout
+        return pages == b"hello\n" * 6
+
+    for host in hosts:
+        host.run("until pgrep httpd; do sleep 1; done", timeout_s=LIMIT_S)
+    _wait_for_nodes(hosts[0], *["Ready"] * len(hosts))
+    wait_for(lambda: all(map(serves, hosts)), "the published port answers on every host", LIMIT_S)
