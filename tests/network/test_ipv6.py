@@ -222,8 +222,10 @@ def test_what_is_removed_by_hand_is_repaired(lab: Lab, dual: NetworkClient) -> N
         (node, f"ip -6 addr flush dev {uplink} scope global", "uplink"),
         (node, "sysctl -qw net.ipv6.conf.all.forwarding=0", "node-sysctl"),
     ):
+        before = dual.stats()["repairs"].get(kind, 0)
         tool(path, *command.split())
-        assert kind in {repair["kind"] for repair in dual.reconcile()}, command
+        dual.reconcile()  # the firewall watch may have repaired the node's table already
+        assert dual.stats()["repairs"].get(kind, 0) > before, command
         assert dual.reconcile() == [], command
         assert ask(lab.client_path, NODE, 8080) == {"name": "a", "client": CLIENT}, command
         assert ask(lab.node_path, "::1", 8080)["name"] == "a", command
