@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from itertools import count
+from pathlib import Path
 
 # Below the ports that the kernel gives to whoever asks for any, and other ones for each process that runs tests.
 _FIRST, _PER_PROCESS = 12_000, 2_000
@@ -23,3 +24,9 @@ def free_ports(number: int = 1) -> int:
         except OSError:
             continue
         return ports[0]
+
+
+def is_listening(path: Path) -> bool:
+    """Whether a Unix socket accepts connections. Its file appears before it does."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0

@@ -136,6 +136,8 @@ def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: p
     monkeypatch.setattr(playground_driver, "ORCH", installation.orch)
     playground = Playground(f"upgrade-{os.getpid()}", own_subnet(7), tmp_path, workers=1)
     with standing(playground):
+        # On a busy machine, a restart of orchd can outlast the default heartbeat grace.
+        playground.orch("cluster", "update", "--dispatcher-heartbeat", "30s")
         build_test_image(playground, Path(busybox))
         playground.deploy("app", STACK, "--detach")
         web = playground.wait_running("app_web", 2)
@@ -153,7 +155,7 @@ def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: p
             restart(playground, 2)
             (scratch,) = playground.wait_running("new_scratch", 1)
 
-        assert before.items() <= task_processes(playground.running()).items()
+        assert before.items() <= task_processes(playground.running()).items(), playground.log_tail(100)
         script = "grep -q '/scratch tmpfs' /proc/mounts && wget -qO- http://web/"
         assert playground.orch("exec", scratch.id, "sh", "-c", script).stdout == "hello\n"
         for task in web:

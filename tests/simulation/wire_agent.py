@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from free_ports import is_listening
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.dispatcher_pb2 import (
     AgentMessage,
@@ -74,7 +75,7 @@ class ManagerProcess:
         arguments += ["--bootstrap", bootstrap, "--metrics-address", "", "--log-level", "warning"]
         self._process = await asyncio.create_subprocess_exec(sys.executable, "-m", "orch_manager", *arguments)
         deadline = time.monotonic() + 20
-        while not self.socket.exists():
+        while not is_listening(self.socket):
             assert self._process.returncode is None, "the manager ended at its start"
             assert time.monotonic() < deadline, "the manager did not open its socket"
             await asyncio.sleep(0.005)

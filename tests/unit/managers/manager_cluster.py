@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
-from free_ports import free_ports
+from free_ports import free_ports, is_listening
 from orch_agent import certificates
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
@@ -96,7 +96,7 @@ class ManagerNode:
                 stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + WAIT_S
-        while not self.socket.exists():
+        while not is_listening(self.socket):
             assert self.process.returncode is None, f"{self.name} ended at its start: {self.log}"
             assert time.monotonic() < deadline, f"{self.name} did not open its socket: {self.log}"
             await asyncio.sleep(0.01)
