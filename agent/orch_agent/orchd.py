@@ -6,18 +6,15 @@ are found again by the next daemon. If the host is shutting down, or on SIGPWR, 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import fcntl
 import gc
 import os
 import signal
-import socket
 import sys
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from orch_agent import certificates, systemd_notify
@@ -27,22 +24,19 @@ from orch_agent.bootstrap import founding_objects
 from orch_agent.daemon_api import DaemonService
 from orch_agent.data_path import own_address_of, refuse_port
 from orch_agent.founding_trust import found_trust
-from orch_agent.image_collection import WaterMarks
 from orch_agent.manager_child import Beginning
 from orch_agent.member import READY_POLL_S, READY_WAIT_S, Member, NodeOptions
 from orch_agent.node_addresses import AddressRequest, NodeAddresses, node_addresses
 from orch_agent.node_shutdown import is_host_shutting_down
 from orch_agent.node_state import Membership, NodeStateFile, new_id
+from orch_agent.orchd_options import Options, read_options
 from orch_agent.restoring import restore_state
-from orch_agent.rootless import outside, places
+from orch_agent.rootless import outside
 from orch_agent.rootless.errors import RootlessError
 from orch_agent.stepping_down import step_down
-from orch_agent.systemd_scope import SCOPE_VARIABLE, ContainerScope
 from orch_proto import daemon_pb2 as daemon
-from orch_proto import daemon_pb2_grpc, defaults, privileges
+from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
-from orch_proto.generic_resources import parse_offers
-from orch_proto.types_pb2 import GenericResource
 from orch_rpc import logs, servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
@@ -57,29 +51,6 @@ GARBAGE_THRESHOLD = 20_000  # objects; messages come and go by the thousand, and
 TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
 LOCK_WAIT_S = 5.0
 LOCK_POLL_S = 0.02
-
-GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
-ALLOW_VARIABLE = "ORCHD_ALLOW"
-
-
-@dataclass(frozen=True, slots=True)
-class Options:
-    """The command line's options."""
-
-    state_dir: Path
-    run_dir: Path
-    cgroup_parent: str
-    hostname: str
-    metrics_address: str
-    manager_metrics_address: str
-    advertise_address: str
-    listen_address: str
-    log_level: str
-    slirp_socket: Path | None = None
-    allow: tuple[str, ...] = ()
-    generic_resources: tuple[GenericResource, ...] = ()
-    image_gc: WaterMarks | None = None
-    scope: ContainerScope | None = None
 
 
 class Orchd:
@@ -432,95 +403,6 @@ def keep_in_memory(run_dir: Path) -> None:
     if filesystem_magic(str(run_dir)) != TMPFS_MAGIC:
         mount("tmpfs", str(run_dir), "tmpfs", MS_NOSUID | MS_NODEV, "mode=0711")
         log.info("run_dir.mounted", path=run_dir, why="it was not on a tmpfs")
-
-
-def _policy(word: str) -> str:
-    why = privileges.check_policy(word)
-    if why:
-        raise argparse.ArgumentTypeError(why)
-    return word
-
-
-def _water_marks(text: str) -> WaterMarks | None:
-    try:
-        return WaterMarks.read(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
-
-
-def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
-    """The policies of ``ORCHD_ALLOW``; --allow adds to them.
-
-    Raises:
-        SystemExit: a word is none.
-    """
-    words = environment.get(ALLOW_VARIABLE, "").split()
-    for word in words:
-        if why := privileges.check_policy(word):
-            sys.exit(f"orchd: {ALLOW_VARIABLE}: {why}")
-    return words
-
-
-def read_options(arguments: list[str]) -> Options:
-    """The options of a command line."""
-    parser = argparse.ArgumentParser(prog="orchd", description="The node daemon of orch.")
-    parser.add_argument(
-        "--state-dir", type=Path, default=None, help="what outlives a reboot (/var/lib/orch; ~/.local/share/orch)"
-    )
-    parser.add_argument(
-        "--run-dir", type=Path, default=None, help="sockets and records; a tmpfs (/run/orch; $XDG_RUNTIME_DIR/orch)"
-    )
-    scope = ContainerScope(unit) if (unit := os.environ.get(SCOPE_VARIABLE)) else None
-    parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
-    parser.add_argument("--cgroup-parent", help="cgroup below which containers are put")
-    parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
-    parser.add_argument("--metrics-address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
-    parser.add_argument("--manager-metrics-address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}")
-    parser.add_argument(
-        "--advertise-address", default="", metavar="HOST[:PORT]", help="where other nodes reach this one"
-    )
-    listen = f"0.0.0.0:{defaults.MANAGER_PORT}"
-    parser.add_argument(
-        "--listen-address", default=listen, metavar="HOST[:PORT]", help="where this node listens as a manager"
-    )
-    parser.add_argument(
-        "--allow",
-        action="append",
-        default=allowed_by_environment(os.environ),
-        type=_policy,
-        metavar="POLICY",
-        help=f"what containers may have beyond their walls: {privileges.POLICY_WORDS}; may be repeated; else what "
-        f"{ALLOW_VARIABLE} has, with spaces between",
-    )
-    parser.add_argument(
-        "--generic-resource",
-        dest="generic_resources",
-        action="append",
-        default=os.environ.get(GENERIC_RESOURCES_VARIABLE, "").split(),
-        metavar="KIND=VALUE",
-        help="offer a resource that tasks can reserve: a count (licence=4) or a named item (gpu=GPU-45cb); may be "
-        f"repeated; adds to the space-separated list in {GENERIC_RESOURCES_VARIABLE}",
-    )
-    parser.add_argument(
-        "--image-gc",
-        type=_water_marks,
-        default=WaterMarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
-        metavar="HIGH,LOW",
-        help="remove images that nothing wants when their disk is fuller than HIGH per cent, until it is at LOW; or "
-        f"'off' (default {defaults.IMAGE_GC_HIGH_PERCENT},{defaults.IMAGE_GC_LOW_PERCENT})",
-    )
-    parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
-    # How the half outside of the namespaces tells the one inside that it is there.
-    parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
-    values = vars(parser.parse_args(arguments))
-    try:
-        values["generic_resources"] = parse_offers(values["generic_resources"])
-    except ValueError as error:
-        parser.error(str(error))
-    as_root = os.geteuid() == 0
-    values["state_dir"] = values["state_dir"] or (Path("/var/lib/orch") if as_root else places.state_dir(os.environ))
-    values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else places.run_dir(os.environ))
-    return Options(**values)
 
 
 def _locked(path: Path) -> bool:
