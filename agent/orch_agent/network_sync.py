@@ -22,7 +22,7 @@ from orch_agent.assigned_network import (
 )
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host_ports import addresses_at
-from orch_agent.packets import TOO_LARGE, JsonObject, PacketLink
+from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.worker.assignments import Delta, Holdings
 from orch_network import limits, protocol
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -145,8 +145,8 @@ class NetworkSync:
             await self._tell(protocol.OP_KEYS_SET, keys=keys)
 
     async def _tell_services(self, network_id: str, services: list[JsonObject]) -> None:
-        """All services of a network: at once, or one by one where they do not fit into a packet."""
-        if await self._send_if_fits(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
+        """Replaces all services of a network: at once, or else one by one."""
+        if await self._try_at_once(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
             return
         ids = [service["id"] for service in services]
         await self._tell(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
@@ -154,21 +154,20 @@ class NetworkSync:
             await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
 
     async def _set_ports(self, ports: list[JsonObject]) -> None:
-        """Replaces all published ports. Those that do not fit into the packet follow one by one."""
-        count = len(ports)
-        while not await self._send_if_fits(protocol.OP_PORTS_SET, ports=ports[:count]) and count:
-            count //= 2
-        for port in ports[count:]:
+        """Replaces all published ports: at once, or else one by one. Ports that stay are never closed in between."""
+        if await self._try_at_once(protocol.OP_PORTS_SET, ports=ports):
+            return
+        keys = [{name: port[name] for name in ("host_ip", "protocol", "published")} for port in ports]
+        await self._tell(protocol.OP_PORTS_KEEP, ports=keys)
+        for port in ports:
             await self._tell(protocol.OP_PORT_PATCH, port=port)
 
-    async def _send_if_fits(self, operation: str, **fields: object) -> bool:
-        """Sends a request and logs a refusal. Returns False if the request is too large for a packet."""
+    async def _try_at_once(self, operation: str, **fields: object) -> bool:
+        """Sends a whole list. Returns False if it is too large for a packet, or if one of its items is refused."""
         try:
             await self._link.call_now(operation, fields)
-        except LinkRefused as error:
-            if error.kind == TOO_LARGE:
-                return False
-            log.warning("network.refused", operation=operation, why=str(error))
+        except LinkRefused:
+            return False
         return True
 
     def _wanted(self, network: objects.Network) -> protocol.Network | None:

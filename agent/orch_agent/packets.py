@@ -23,8 +23,6 @@ MAX_PACKET_BYTES = 8 * 1024 * 1024
 MAX_IN_FLIGHT = 4096
 RECONNECT_FIRST_S = 0.01
 RECONNECT_LAST_S = 1.0
-#: The kind of `LinkRefused` for a request that does not fit into a packet. It was not sent.
-TOO_LARGE = "too_large"
 #: Linux refuses a packet that leaves less than this of the send buffer (unix_dgram_sendmsg).
 _SEND_RESERVE_BYTES = 32
 
@@ -198,7 +196,7 @@ class PacketLink:
         if len(packet) > limit_bytes:
             why = f"the request to the {self.name} process has {len(packet)} bytes and the limit is {limit_bytes} bytes"
             todo = "raise the sysctl net.core.wmem_max" if limit_bytes == buffer_bytes else "make the service smaller"
-            raise LinkRefused(TOO_LARGE, f"{why}; {todo}")
+            raise LinkRefused("too_large", f"{why}; {todo}")
         self._unsent.append(packet)
         if len(self._unsent) == 1 and not self._write():
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)

@@ -30,8 +30,8 @@ _DONE = Answer({})
 def make_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
     """All operations by name. ``shutdown(remove)`` ends the process after its answer."""
     version = Answer(dict(installed_version()))  # read now: the files may be replaced while this process runs
-    operations = _network_operations(engine) | _service_operations(engine) | _node_operations(engine, shutdown)
-    return operations | {protocol.OP_VERSION: lambda _message: version}
+    operations = _network_operations(engine) | _service_operations(engine) | _port_operations(engine)
+    return operations | _node_operations(engine, shutdown) | {protocol.OP_VERSION: lambda _message: version}
 
 
 def _network_operations(engine: Engine) -> dict[str, Operation]:
@@ -106,11 +106,32 @@ def _service_operations(engine: Engine) -> dict[str, Operation]:
         engine.services.remove(network_id, service_id)
         return _DONE
 
+    def flows_settle(message: dict[str, Any]) -> Answer:
+        Fields(message, "flows_settle").done()
+        return Answer({"settled": engine.settle_flows()})
+
+    return {
+        protocol.OP_SERVICES_SET: services_set,
+        protocol.OP_SERVICES_KEEP: services_keep,
+        protocol.OP_SERVICE_PATCH: service_patch,
+        protocol.OP_SERVICE_REMOVE: service_remove,
+        protocol.OP_FLOWS_SETTLE: flows_settle,
+    }
+
+
+def _port_operations(engine: Engine) -> dict[str, Operation]:
     def ports_set(message: dict[str, Any]) -> Answer:
         fields = Fields(message, "ports_set")
         ports = fields.objects("ports", limits.MAX_PORTS, read_port)
         fields.done()
         engine.publishing.set_all(ports)
+        return _DONE
+
+    def ports_keep(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "ports_keep")
+        keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
+        fields.done()
+        engine.publishing.keep(keys)
         return _DONE
 
     def port_patch(message: dict[str, Any]) -> Answer:
@@ -128,17 +149,9 @@ def _service_operations(engine: Engine) -> dict[str, Operation]:
         engine.publishing.remove(host_ip, proto, published)
         return _DONE
 
-    def flows_settle(message: dict[str, Any]) -> Answer:
-        Fields(message, "flows_settle").done()
-        return Answer({"settled": engine.settle_flows()})
-
     return {
-        protocol.OP_FLOWS_SETTLE: flows_settle,
-        protocol.OP_SERVICES_SET: services_set,
-        protocol.OP_SERVICES_KEEP: services_keep,
-        protocol.OP_SERVICE_PATCH: service_patch,
-        protocol.OP_SERVICE_REMOVE: service_remove,
         protocol.OP_PORTS_SET: ports_set,
+        protocol.OP_PORTS_KEEP: ports_keep,
         protocol.OP_PORT_PATCH: port_patch,
         protocol.OP_PORT_REMOVE: port_remove,
     }

@@ -82,8 +82,11 @@ class Publishing:
         if ports and len(ports) == len(self.ports) and {port.key: port for port in ports} == self.ports:
             return  # The agent repeats the complete state periodically.
         wanted: dict[tuple[str, str, int], PublishedPort] = {}
+        by_number: dict[int, list[PublishedPort]] = {}
         for port in ports:
-            check_port(port, wanted.values(), self._router(port.network_id))
+            same_number = by_number.setdefault(port.published, [])
+            check_port(port, same_number, self._router(port.network_id))
+            same_number.append(port)
             if wanted.setdefault(port.key, port) != port:
                 raise Conflict(f"port {describe(port)} is published twice: by {wanted[port.key].service_id} as well")
         for key in self.ports.keys() - wanted.keys():
@@ -97,6 +100,11 @@ class Publishing:
         self._node.publish(wanted.values(), self._routers)
         self._order_proxy()
         self._forget_flows()
+
+    def keep(self, keys: tuple[tuple[str, str, int], ...]) -> None:
+        """Close all published ports except these."""
+        for key in self.ports.keys() - set(keys):
+            self.remove(*key)
 
     def put(self, port: PublishedPort) -> None:
         """Add or replace one published port."""

@@ -18,13 +18,15 @@ from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Network
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS
 
 
 class Agent:
     """The network part of an agent, with one network and one service."""
 
-    def __init__(self, lab: Lab) -> None:
-        self.link = PacketLink("network", lab.root / "network.sock", on_connected=self._connected)
+    def __init__(self, lab: Lab, packet_bytes: int = limits.MAX_MESSAGE_BYTES) -> None:
+        path = lab.root / "network.sock"
+        self.link = PacketLink("network", path, on_connected=self._connected, max_request_bytes=packet_bytes)
         self.sync = NetworkSync(self.link, Here("node"), lambda: ["asker"])
         self.requests: list[asyncio.Task[JsonObject]] = []
         self.network = Network(id=FRONT.id)
@@ -105,5 +107,55 @@ def test_reconciliation_restores_lost_state(lab: Lab, net: NetworkClient, monkey
             for _ in range(3):
                 await agent.expect_web(net)
                 net.services_set(FRONT.id, [])
+
+    asyncio.run(play())
+
+
+def publish(service: ServiceEndpoints, numbers: range) -> None:
+    service.ingress_network_id = FRONT.id
+    for number in numbers:
+        service.ports.add(protocol=PORT_PROTOCOL_TCP, target_port=80, published_port=number, mode=PUBLISH_MODE_INGRESS)
+
+
+def test_a_resend_in_several_packets_closes_only_unwanted_ports(
+    lab: Lab, net: NetworkClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Wanted ports stay open after every request, although they do not fit into one packet."""
+
+    async def play() -> None:
+        agent = Agent(lab, packet_bytes=800)
+        publish(agent.web, range(8080, 8090))
+        agent.assign()
+        send, open_ports = agent.link.call_now, []
+
+        async def send_and_count(operation: str, fields: JsonObject) -> JsonObject:
+            answer = await send(operation, fields)
+            open_ports.append(net.status()["wanted"]["ports"])
+            return answer
+
+        async with agent.running():
+            await agent.link.call("status")
+            monkeypatch.setattr(agent.link, "call_now", send_and_count)
+            del agent.web.ports[0]
+            await agent.sync.connected()
+        assert (open_ports[0], min(open_ports), open_ports[-1]) == (10, 9, 9)
+
+    asyncio.run(play())
+
+
+def test_a_refused_service_does_not_block_the_others(lab: Lab, net: NetworkClient) -> None:
+    """A service with a task in a subnet that the node does not know yet affects only its own name and port."""
+
+    async def play() -> None:
+        agent = Agent(lab)
+        early = ServiceEndpoints(service_id="early", name="early")
+        early.networks.add(network_id=FRONT.id).endpoints.add(task_id="t", node_id="node", address="10.0.9.3")
+        publish(early, range(8080, 8081))
+        publish(agent.web, range(8081, 8082))
+        held = Holdings(networks={FRONT.id: agent.network}, services={"early": early, "web": agent.web})
+        agent.sync.apply(held, Delta(complete=True))
+        async with agent.running():
+            wanted = (await agent.link.call("status"))["wanted"]
+        assert (wanted["services"], wanted["ports"]) == (1, 1)
 
     asyncio.run(play())

@@ -144,11 +144,11 @@ def test_an_oversized_request_is_refused_and_the_link_stays(tmp_path: Path) -> N
 def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> None:
     """What cannot be set at once is patched in afterwards."""
     link = PacketLink("test", tmp_path / "s", max_request_bytes=1000)
-    items = [{"id": str(number), "padding": "x" * 200} for number in range(20)]
+    common = {"host_ip": "", "protocol": "tcp", "padding": "x" * 200}
+    items = [{"id": str(number), "published": number, **common} for number in range(20)]
     received: list[object] = []
 
     def answer(request: dict[str, Any]) -> dict[str, object]:
-        received.extend(request.get("ports", ()))
         received.extend(request[key] for key in ("port", "service") if key in request)
         return {"ok": {}}
 
