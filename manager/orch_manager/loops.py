@@ -164,6 +164,8 @@ class LoopDriver:
     def _step(self, transaction: Transaction, watch: Watch) -> None:
         """Steps every loop in one transaction. May be run again by the store, with the first run's writes undone."""
         started = time.perf_counter()
+        if self._began:
+            self._own.clear()  # The first run was undone, so these objects were changed by another writer.
         self._catch_up(watch)
         if self._began:
             self._reset(transaction)

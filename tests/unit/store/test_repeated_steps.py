@@ -1,0 +1,47 @@
+"""The store repeats a step of the control loops that writes the same object as another waiting writer."""
+
+import asyncio
+
+from orch_manager.clock import IdSource, SystemClock
+from orch_manager.loops import LoopDriver
+from orch_manager.orchestrator.loop import Orchestrator
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_manager.workspace import Workspace
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_SHUTDOWN
+from unit.store.conftest import StoreBench
+from unit.store.objects import create, task
+
+
+class StopEverything(Orchestrator):
+    """Observes like the orchestrator, and writes every task in each step."""
+
+    def has_work(self) -> bool:
+        return True
+
+    def step(self, workspace: Workspace) -> None:
+        for each in map(workspace.edit, workspace.all(Task)):
+            each.desired_state = TASK_STATE_SHUTDOWN
+            workspace.put(each)
+
+
+def report_failure(transaction: Transaction) -> None:
+    failed = transaction.edit(Task, "t1")
+    failed.status.state = TASK_STATE_FAILED
+    transaction.update(failed)
+
+
+def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
+    """A task's failure is counted once, and is not mistaken for the echo of the step's discarded write."""
+    failures: list[Task] = []
+
+    async def play(store: Store) -> None:
+        await store.update(create(task("t1")), reason="test")
+        driver = LoopDriver(store, [StopEverything(failures.append)], clock=SystemClock(), ids=IdSource())
+        with store.watch() as watch:
+            await asyncio.gather(store.update(report_failure, reason="test"), driver._once(watch))
+            await driver._once(watch)
+
+    bench.run(play)
+    assert [each.id for each in failures] == ["t1"]
