@@ -249,6 +249,9 @@ NODE_ROUTES: Final = _integer(
     _G, "routes that a node reports", 512, "count", "limit", "more are summarized by shorter prefixes"
 )
 HOSTNAME_BYTES: Final = _integer(_G, "host name of a task", 64, "bytes", "limit", "HOST_NAME_MAX of Linux")
+HOSTNAME_TEMPLATE_LENGTH: Final = _integer(
+    _G, "characters in a host name template", 1024, "count", "limit", "the leader expands it for every node and task"
+)
 DYNAMIC_PORT_FIRST: Final = _integer(_G, "first dynamic published port", 30_000, "port", "default", "Swarm's")
 DYNAMIC_PORT_LAST: Final = _integer(_G, "last dynamic published port", 32_767, "port", "default", "Swarm's")
 VNI_FIRST: Final = _integer(
@@ -347,6 +350,10 @@ NODE_FREE_STATE_BYTES: Final = _integer(
 )
 NODE_FREE_RUN_BYTES: Final = _integer(
     _G, "free space needed in the run directory", 1 << 20, "bytes", "limit", "the records and secrets of a task"
+)
+NODE_PROBLEMS: Final = _integer(_G, "problems that a node reports", 8, "count", "limit", "pending tasks repeat them")
+NODE_TEXT_LENGTH: Final = _integer(
+    _G, "characters in a node's name or problem", 253, "count", "limit", "the longest DNS name (RFC 1035)"
 )
 NODE_FREE_INODES: Final = _integer(_G, "free inodes needed", 100, "count", "limit", "the files of a few tasks")
 RPC_TIMEOUT_MS: Final = _integer(

@@ -14,6 +14,8 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_LOST, RestartCondition, RestartPolicy, TaskState
 
+#: `Task.restart_count` has 32 bits, and a node can report any value.
+_MAX_RESTART_COUNT = 2**32 - 1
 #: In any other state the task was interrupted from outside, which neither delays its replacement nor uses an attempt.
 _PROGRAM_ENDS = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
@@ -106,7 +108,7 @@ def judge(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: in
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, its restart policy's max_attempts"
             )
     crashed_late = _ran_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
-    count = 1 if crashed_late else task.restart_count + 1
+    count = 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
     delay_ms = backoff_ms(policy, count)
     reason = f"task {state_reason(task)}"
     return Verdict(restart=True, delay_ms=delay_ms, count=count, reason=reason)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -19,7 +19,7 @@ from orch_proto.modes import concurrent_tasks
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
 from orch_proto.published_ports import names_interface
 from orch_proto.routes import Subnet, nodes_by_route
-from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
 
 IPV4: Final = 4
@@ -54,6 +54,9 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
 def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
     """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
 
+    If routes cover all default pools, the last fallback pool is used despite the routes of workers. Otherwise one
+    compromised worker could prevent all new networks.
+
     Args:
         reader: the store.
         version: 4 or 6.
@@ -64,18 +67,34 @@ def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], prefe
         NoAddress: no subnet is free. The message names a route that is in the way, if there is one.
     """
     pools, length = pools_of(next(iter(reader.all(Cluster)), Cluster()), version)
-    if pools == [defaults.ADDRESS_POOL]:
+    if has_fallback := pools == [defaults.ADDRESS_POOL]:
         pools += defaults.FALLBACK_ADDRESS_POOLS.split(", ")
     routes, hosts = nodes_by_route(reader.all(Node)), host_addresses(reader)
     for candidate in range(min(preferred_length or length, length), length + 1):
         with suppress(NoAddress):
             return choose_subnet(pools, candidate, [*used, *routes], hosts)
+    if has_fallback:
+        trusted = nodes_by_route(node for node in reader.all(Node) if node.role == NODE_ROLE_MANAGER)
+        with suppress(NoAddress):
+            return choose_subnet(pools[-1:], length, [*used, *trusted], hosts)
     blocked = choose_subnet(pools, length, used, hosts)
     route = next(route for route in routes if route.overlaps(blocked))
     raise NoAddress(
         f"every free subnet in {', '.join(pools)} overlaps a route, such as {route} on node {routes[route][0]}",
         "name a subnet for the network: ipam.config in a stack file, or orch network create --subnet",
     )
+
+
+def cluster_range_check(reader: Reader) -> Callable[[Subnet], bool]:
+    """Returns a test for whether a subnet lies in one of the cluster's address pools and overlaps no node's route."""
+    cluster, routes = next(iter(reader.all(Cluster)), Cluster()), nodes_by_route(reader.all(Node))
+    pools = [ipaddress.ip_network(text) for version in (IPV4, IPV6) for text in pools_of(cluster, version)[0]]
+
+    def check(subnet: Subnet) -> bool:
+        is_in_pool = any(subnet[0] in pool and subnet[-1] in pool for pool in pools)
+        return is_in_pool and not any(route.overlaps(subnet) for route in routes)
+
+    return check
 
 
 def taken_subnets(reader: Reader) -> list[Subnet]:

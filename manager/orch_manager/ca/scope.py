@@ -8,15 +8,18 @@ reach around its container's walls: no bind mounts, namespaces of the host, capa
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from orch_manager.allocator.planning import cluster_range_check
 from orch_manager.control.queries import kind_of, name_of, resolve
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import Reader
 from orch_proto import control_pb2 as control
+from orch_proto.network_needs import DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task
-from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, StackSpec, VolumeSpec
+from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, StackSpec, VolumeSpec
 from orch_proto.types_pb2 import MountType
 from orch_proto.volume_drivers import file_system_of
 from orch_rpc.authorization import current_call
@@ -68,6 +71,7 @@ class StackScope:
         for name in (*spec.external_secrets, *spec.external_configs, *spec.external_networks):
             if name not in _SHARED_NETWORKS:
                 _require(prefix, f"{name}, which is not the stack's own", name)
+        self._check_subnets(prefix, spec.networks)
         for volume in spec.volumes:
             _check_volume(prefix, volume)
         for service in spec.services:
@@ -78,6 +82,7 @@ class StackScope:
         spec = getattr(request.spec, word)
         _require(prefix, f"{word} {spec.annotations.name}", spec.annotations.name)
         _check_volume(prefix, request.spec.volume)
+        self._check_subnets(prefix, [request.spec.network])
         if isinstance(spec, ServiceSpec):
             self._service(prefix, spec)
 
@@ -90,6 +95,7 @@ class StackScope:
             if name and name != name_of(present):
                 _require(prefix, f"{word} {name}", name)
         _check_volume(prefix, request.spec.volume)
+        self._check_subnets(prefix, [request.spec.network])
         if request.spec.WhichOneof("spec") == "service":
             self._service(prefix, request.spec.service)
 
@@ -140,6 +146,25 @@ class StackScope:
             else:
                 yield name_of(item), self._stack_name(item)
 
+    def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
+        """Refuses new subnets that would cut off other stacks from addresses outside the cluster."""
+        existing = _blocked_subnets(each.spec for each in self._reader.all(Network))
+        if not (added := _blocked_subnets(networks) - existing):
+            return
+        is_cluster_range = cluster_range_check(self._reader)
+        for name, text in sorted(added):
+            try:
+                subnet = ipaddress.ip_network(text, strict=False)
+            except ValueError:
+                continue  # validation reports it
+            if not is_cluster_range(subnet):
+                raise PermissionDenied(
+                    f"cannot give network {name} the subnet {text}",
+                    "it is outside the cluster's address pools or overlaps a node's route, so other stacks would lose "
+                    f"access to these addresses, and you are limited to stacks that begin with {prefix!r}",
+                    "leave out the subnet, or ask an admin to deploy it",
+                )
+
     def _service(self, prefix: str, spec: ServiceSpec) -> None:
         container = spec.task.container
         used = (
@@ -159,6 +184,12 @@ class StackScope:
                 f"it wants {what}, and you are limited to stacks that begin with {prefix!r}",
                 "ask an admin to deploy it, or leave that out",
             )
+
+
+def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
+    """Returns the network name and subnet for each chosen subnet that all routers make unreachable."""
+    routed = (each for each in networks if each.driver not in DIRECT_DRIVERS)
+    return {(each.annotations.name, pool.subnet) for each in routed for pool in each.ipam.pools if pool.subnet}
 
 
 def _check_volume(prefix: str, spec: VolumeSpec) -> None:

@@ -117,6 +117,8 @@ def service(spec: ServiceSpec) -> Problems:
         yield from (f"{label}.{problem}" for problem in _update_config(update))
     yield from _endpoint(spec.endpoint)
     yield from _task(spec.task)
+    if len(spec.task.container.hostname) > defaults.HOSTNAME_TEMPLATE_LENGTH:
+        yield f"hostname is too long: its template may have at most {defaults.HOSTNAME_TEMPLATE_LENGTH} characters"
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
     unsupported = {

@@ -11,6 +11,7 @@ from orch_manager import tasks as states
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.data_paths import why_taken
+from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.dispatcher.endpoints import EndpointBook, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.partings import Partings
@@ -250,9 +251,7 @@ class Hub:
 
     def _write_ready(self, transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
         """Writes what the node says; or, when another has its data-path address, only that. Returns this reason."""
-        if description.ByteSize() > defaults.SPEC_BYTES:
-            why = f"its description exceeds the limit of {defaults.SPEC_BYTES} bytes"
-            raise FailedPrecondition(f"cannot attach node {node_id}", why, "give it fewer labels and generic resources")
+        description = accepted_description(node_id, description)
         node = transaction.edit(Node, node_id)
         before = node.SerializeToString(deterministic=True)
         why = why_taken(transaction, node_id, description.data_path_address)

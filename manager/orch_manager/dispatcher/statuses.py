@@ -18,7 +18,7 @@ from orch_proto import defaults, generic_resources, restart
 from orch_proto.batching import by_size
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
-from orch_proto.types_pb2 import TaskStatus
+from orch_proto.types_pb2 import FailureReason, TaskState, TaskStatus
 
 
 def to_leader_time(batch: StatusBatch, now_ms: int) -> None:
@@ -48,7 +48,7 @@ def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
         return "unknown task"
     if task.node_id != node_id:
         return "another node's task"
-    if update.status.state < states.ASSIGNED:
+    if update.status.state < states.ASSIGNED or update.status.state not in TaskState.values():
         return "not the node's to say"
     before, after = task.status.state, update.status.state
     if after < before:
@@ -74,8 +74,11 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
             edited[update.task_id] = current = transaction.edit(Task, update.task_id)
         started_ms = current.status.container.started_at_unix_ms
         current.status.CopyFrom(update.status)
+        if current.status.reason not in FailureReason.values():
+            current.status.ClearField("reason")
         # The node's clock may have stepped since the events: none is in the future, and a known start time stands.
-        _convert_times(current.status, lambda at_ms: min(at_ms, transaction.now_unix_ms))
+        # The lower bound keeps later clock corrections from overflowing.
+        _convert_times(current.status, lambda at_ms: max(1, min(at_ms, transaction.now_unix_ms)))
         if started_ms and current.status.container.started_at_unix_ms:
             current.status.container.started_at_unix_ms = started_ms
         if update.status.state == states.RUNNING and not current.running_since_unix_ms:
@@ -233,7 +236,7 @@ def _adopted(old: Task, replacement: Replacement, now_ms: int, term: int) -> Tas
     task.replaces = old.id
     task.desired_state = states.RUNNING if replacement.desired_state == states.RUNNING else states.READY
     latest_ms = now_ms + restart.backoff_ms(old.spec.restart, replacement.restart_count)
-    task.not_before_unix_ms = min(replacement.not_before_unix_ms, latest_ms)
+    task.not_before_unix_ms = max(0, min(replacement.not_before_unix_ms, latest_ms))
     task.restart_count = replacement.restart_count
     states.set_status(task, states.ASSIGNED, "made by its node while no leader was there", now_ms=now_ms, term=term)
     return task

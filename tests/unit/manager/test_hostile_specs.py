@@ -84,3 +84,10 @@ def test_a_huge_host_name_is_not_sent_to_other_nodes() -> None:
     _add_task(task, Node(), {"n": there})
     size_bytes = there.ByteSize()
     assert 0 < size_bytes < 1000
+
+
+def test_a_huge_hostname_template_is_refused() -> None:
+    """The leader expands the template once per node and per task, even if the result is short."""
+    spec = ServiceSpec()
+    spec.task.container.hostname = "{{if .Node.ID}}{{end}}" * 1000 + "web"
+    assert any("hostname" in problem for problem in validation.service(spec))

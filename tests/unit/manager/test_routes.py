@@ -15,6 +15,7 @@ from orch_manager.store.transaction import Overlay
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, NodeDescription
 from orch_proto.routes import summarize
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
 def cluster_with(pool: str, *routes: str) -> Reader:
@@ -78,3 +79,11 @@ def test_the_doctor_names_clashes() -> None:
     ]
     network.spec.driver = "macvlan"
     assert not subnet_clashes([network], nodes)
+
+
+def test_workers_cannot_block_all_default_pools() -> None:
+    """If routes cover everything, the last fallback pool is used, and only the routes of managers count."""
+    reader = cluster_with("10.0.0.0/8", "10.0.0.0/8", "172.0.0.0/8", "192.0.0.0/8", "198.0.0.0/8")
+    manager = Node(id="m", role=NODE_ROLE_MANAGER, description=NodeDescription(routes=["198.18.0.0/16"]))
+    cast("Overlay", reader).set(Node, manager.id, manager)
+    assert str(automatic_subnet(reader, 4, [])) == "198.19.0.0/24"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import pytest
 
@@ -11,7 +12,7 @@ from orch_manager.ca.scope import StackScope
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import Overlay
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Network, Secret, Service, Stack, Task
+from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MountType, ObjectKind
 from orch_rpc.authorization import calling_as
@@ -135,3 +136,33 @@ def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
         scope.require_task(tasks["blog"])
 
     contextvars.copy_context().run(story)
+
+
+@pytest.mark.parametrize(
+    ("subnet", "is_allowed"),
+    [
+        ("10.5.0.0/24", True),
+        ("172.20.0.0/24", True),
+        ("203.0.113.0/24", False),
+        ("192.168.0.0/16", False),
+        ("10.9.1.0/24", False),
+        ("2001:db8::/32", False),
+    ],
+)
+def test_a_chosen_subnet_cannot_block_outside_addresses(subnet: str, *, is_allowed: bool) -> None:
+    """A subnet is unreachable for all other stacks, so it must be an unrouted part of the pool, or already in use."""
+    reader, node, network = Overlay(State()), Node(id="node"), Network(id="network")
+    node.description.routes.append("10.9.0.0/16")
+    network.spec.annotations.name = "shop_net"
+    network.spec.ipam.pools.add(subnet="172.20.0.0/24")
+    reader.set(Node, node.id, node)
+    reader.set(Network, network.id, network)
+    scope = StackScope(reader)  # type: ignore[arg-type]  # an overlay reads as a store does
+    apply, create = apply_request(), control.CreateRequest()
+    update = control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_NETWORK, id=network.id)
+    for spec in (apply.spec.networks.add(), create.spec.network, update.spec.network):
+        spec.annotations.name = "shop_net"
+        spec.ipam.pools.add(subnet=subnet)
+    for method, request in (("ApplyStack", apply), ("Create", create), ("Update", update)):
+        with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match=subnet):
+            scope(LIMITED, f"Control/{method}", request)

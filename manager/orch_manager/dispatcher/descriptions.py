@@ -1,0 +1,29 @@
+"""Limits on a node's description. The leader copies parts of it into tasks, including those of other nodes."""
+
+from __future__ import annotations
+
+from orch_proto import defaults
+from orch_proto.objects_pb2 import NodeDescription
+from orch_rpc.errors import FailedPrecondition
+
+
+def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescription:
+    """Returns the description to store, with its problems shortened and made printable.
+
+    Raises:
+        FailedPrecondition: the description, or a name in it, is too long.
+    """
+    what, limit = f"cannot attach node {node_id}", defaults.NODE_TEXT_LENGTH
+    if reported.ByteSize() > defaults.SPEC_BYTES:
+        why = f"its description exceeds the limit of {defaults.SPEC_BYTES} bytes"
+        raise FailedPrecondition(what, why, "give it fewer labels and generic resources")
+    if any(len(name) > limit for name in (reported.hostname, reported.platform.os, reported.platform.architecture)):
+        why = f"its host name or platform is longer than {limit} characters"
+        raise FailedPrecondition(what, why, "give orchd a shorter --hostname")
+    accepted = NodeDescription()
+    accepted.CopyFrom(reported)
+    accepted.problems[:] = [
+        "".join(character if character.isprintable() else "?" for character in problem[:limit])
+        for problem in reported.problems[: defaults.NODE_PROBLEMS]
+    ]
+    return accepted

@@ -1,0 +1,90 @@
+"""Nothing that one worker reports may stop the leader or inflate the tasks of other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+from google.protobuf import text_format
+
+from orch_manager import tasks as states
+from orch_manager.clock import ID_LENGTH
+from orch_manager.dispatcher import statuses
+from orch_proto.dispatcher_pb2 import StatusBatch
+from orch_proto.objects_pb2 import NodeDescription, Task
+from orch_rpc.errors import FailedPrecondition
+from simulation.cluster import SimulatedCluster, service, stack
+from simulation.virtual_time import LoopClock, run
+
+EARLIEST = -(2**63)
+FAILED = "state: TASK_STATE_FAILED"
+REPLACED = f"updates {{task_id: 'OLD' status {{{FAILED}}}}} updates {{task_id: 'NEW' status {{{FAILED}}}}}"
+REPLACES = "task_id: 'NEW' replaces: 'OLD' desired_state: TASK_STATE_RUNNING"
+REPORTS = {
+    "timestamp": f"updates {{task_id: 'OLD' status {{{FAILED} timestamp_unix_ms: {EARLIEST}}}}}",
+    "reason": f"updates {{task_id: 'OLD' status {{{FAILED} reason: 999}}}}",
+    "state": "updates {task_id: 'OLD' status {state: 9999}}",
+    "delay": f"{REPLACED} replacements {{{REPLACES} not_before_unix_ms: {EARLIEST}}}",
+    "restart count": f"{REPLACED} replacements {{{REPLACES} restart_count: {2**32 - 1}}}",
+}
+
+
+async def running_cluster() -> SimulatedCluster:
+    cluster = SimulatedCluster(7, nodes=1)
+    await cluster.start()
+    await cluster.apply(stack(service("web", 1)))
+    await cluster.converge()
+    return cluster
+
+
+@pytest.mark.parametrize("field", REPORTS)
+def test_extreme_values_do_not_stop_the_leader(monkeypatch: pytest.MonkeyPatch, field: str) -> None:
+    """The control loops survive the report, and a clock step after it."""
+
+    async def story() -> None:
+        cluster = await running_cluster()
+        (task,) = cluster.store.all(Task)
+        text = REPORTS[field].replace("OLD", task.id).replace("NEW", "n" * ID_LENGTH)
+        batch = text_format.Parse(text, StatusBatch())
+        take = partial(statuses.take, node_id="node0", replacements=batch.replacements, updates=batch.updates, term=1)
+        await cluster.store.update(take, reason="statuses")
+        await asyncio.sleep(5)
+        monkeypatch.setattr(LoopClock, "offset_ms", -60_000)
+        await cluster.scale("shop_web", 2)
+        await cluster.converge()
+        await cluster.finish()
+
+    run(story())
+
+
+@pytest.mark.parametrize("problems", [["x" * 900_000], ["x"] * 100_000, ["\x1b[2J\n"]], ids=["long", "many", "escape"])
+def test_reported_problems_are_short_and_printable(problems: list[str]) -> None:
+    """A node's problems are copied into every pending task, of any stack."""
+
+    async def story() -> None:
+        cluster = await running_cluster()
+        await cluster.manager.hub.describe("node0", NodeDescription(problems=problems))
+        await cluster.scale("shop_web", 2)
+        await asyncio.sleep(2)
+        (pending,) = (task for task in cluster.store.all(Task) if task.status.state == states.PENDING)
+        await cluster.finish()
+        size_bytes = pending.ByteSize()
+        assert size_bytes < 5_000
+        assert (pending.status.message + pending.status.error).isprintable()
+
+    run(story())
+
+
+@pytest.mark.parametrize("template", ["hostname: '%s'", "platform {os: '%s'}", "platform {architecture: '%s'}"])
+def test_huge_node_names_are_refused(template: str) -> None:
+    """The leader copies these values into task messages and expands them in host name templates."""
+
+    async def story() -> None:
+        cluster = await running_cluster()
+        description = text_format.Parse(template % ("x" * 10_000), NodeDescription())
+        with pytest.raises(FailedPrecondition, match="host name or platform"):
+            await cluster.manager.hub.describe("node0", description)
+        await cluster.finish()
+
+    run(story())
