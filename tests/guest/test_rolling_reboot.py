@@ -48,10 +48,11 @@ def form_cluster(hosts: list[Host]) -> None:
     wait_for(lambda: has_three_managers(first), "three managers", SETTLE_S)
 
 
-def deploy(host: Host) -> None:
+def deploy(host: Host, busybox: Path) -> None:
     talker = host.folder / "talker"
     subprocess.run(["cc", "-O1", "-static", "-o", talker, Path(load.__file__).with_name("talker.c")], check=True)
-    host.run("mkdir -p image && cp /bin/busybox image && install /dev/stdin image/talker", stdin=talker.read_bytes())
+    for name, program in (("talker", talker), ("busybox", busybox)):
+        host.run(f"install -D /dev/stdin image/{name}", stdin=program.read_bytes())
     host.write("image/Dockerfile", 'FROM scratch\nCOPY busybox talker /\nCMD ["/talker"]\n')
     host.write("stack.yml", STACK)
     host.run("orch image build --tag talker:1 image && orch deploy stack.yml")
@@ -94,21 +95,31 @@ def reboot_under_load(host: Host, hosts: list[Host]) -> tuple[float, load.Tally]
     return seconds, tally
 
 
-def test_a_rolling_reboot_loses_no_request(tmp_path: Path) -> None:
+def reboot_without_orch(host: Host) -> float:
+    """Times a reboot with orchd disabled. The other hosts keep running, as they share this machine's CPUs."""
+    host.run("systemctl disable orchd")
+    host.reboot()
+    seconds = timed_reboot(host)
+    host.run("systemctl enable --now orchd")
+    wait_for(lambda: is_settled(host), f"{host.name} is back in the cluster", SETTLE_S)
+    return seconds
+
+
+def test_a_rolling_reboot_loses_no_request(tmp_path: Path, busybox: str) -> None:
     """The other nodes answer every request, and the rebooting node answers every connection that it accepts.
 
     orchd has stopped all tasks and told the leader before systemd goes on, so systemd never has to kill anything.
     """
     with booted(3, tmp_path, prepare=install) as hosts:
-        without_orch = [timed_reboot(host) for host in hosts]
         form_cluster(hosts)
-        deploy(hosts[0])
-        for host, baseline_s in zip(hosts, without_orch, strict=True):
+        deploy(hosts[0], Path(busybox))
+        for host in hosts:
             seconds, tally = reboot_under_load(host, hosts)
-            times = f"{seconds:.1f} s ({baseline_s:.1f} s without orch), orchd stopped in {orchd_stop_s(host):.1f} s"
-            print(f"{host.name}: reboot in {times}; {tally}")
+            print(f"{host.name}: reboot in {seconds:.1f} s, orchd stopped in {orchd_stop_s(host):.1f} s; {tally}")
             assert tally.answered
             assert not tally.failures, tally
             journal = host.run("journalctl --boot=-1 --unit='orch*' --output=cat")
             assert re.search(r"node\.stopped.*leader_informed\W+true", journal, re.IGNORECASE), journal[-4000:]
             assert not re.search(r"left-over|remains running|Killing process", journal), journal[-4000:]
+        for host in hosts:
+            print(f"{host.name}: reboot without orch in {reboot_without_orch(host):.1f} s")
