@@ -242,7 +242,7 @@ class Orchd:
         except Unavailable as error:
             if manager.locked:
                 why = "the key does not open this manager's state"
-                todo = "another manager shows the present key: orch cluster lock"
+                todo = "if the other managers have a quorum, `orch cluster lock --show` prints the key there"
                 raise InvalidArgument("cannot unlock", why, todo) from error
             raise
 

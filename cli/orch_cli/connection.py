@@ -158,12 +158,33 @@ _MANAGER_TODO: Final = (
 )
 
 
+async def _check_manager_socket(path: Path) -> None:
+    """Raises `CliError` if no manager listens, with the daemon's explanation if the daemon answers."""
+    try:
+        check_socket(path, "the manager", _MANAGER_TODO)
+    except CliError as error:
+        if path.name != Path(own_socket()).name or not os.access(path.with_name(DAEMON_SOCKET), os.W_OK):
+            raise
+        from orch_cli.missing_manager import missing_manager_error
+        from orch_proto import daemon_pb2, defaults
+        from orch_rpc.errors import OrchError
+
+        timeout_s = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
+        try:
+            async with daemon(str(path)) as stub:
+                with calling("ask this node's daemon"):
+                    info = await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=timeout_s)
+        except (CliError, OrchError):
+            raise error from None
+        raise missing_manager_error(info) from error
+
+
 @asynccontextmanager
 async def _manager_channel(host: str) -> AsyncIterator[Any]:
     """A `FailoverChannel` to the local socket, or to all managers of a context."""
     target = find_target(host)
     if target.socket is not None:
-        check_socket(target.socket, "the manager", _MANAGER_TODO)
+        await _check_manager_socket(target.socket)
     channels = _open_channels(target)  # first: orch_rpc restricts grpc to TLS 1.3 when it is imported
     from orch_cli.failover import FailoverChannel
     from orch_cli.stale import wants_stale

@@ -24,10 +24,12 @@ def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
         wrong = key[:-10] + ("a" if key[-10].lower() != "a" else "b") + key[-9:]
         playground.kill("manager")
         wait_for(lambda: "process.refused" in playground.log_tail(), "a locked manager")
+        assert "orch cluster unlock" in playground.orch("node", "ls", ok=False).stderr
         for attempt in (wrong, "nonsense"):
             refused = playground.orch("cluster", "unlock", stdin=attempt, ok=False)
             assert refused.status
             assert "the key does not open" in refused.stderr
+            assert "cluster lock --show" in refused.stderr
         playground.orch("cluster", "unlock", stdin=key)
         playground.orch("node", "ls")
 
