@@ -6,7 +6,8 @@ from orch_manager import tasks as states
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
-from orch_proto.objects_pb2 import Node, NodeState, Task
+from orch_proto.node_status import node_problems, node_status
+from orch_proto.objects_pb2 import Node, Task
 from orch_rpc import logs
 
 _log = logs.get("audit")
@@ -32,9 +33,9 @@ def _task_line(old: Task | None, new: Task | None) -> None:
 
 
 def _node_line(old: Node | None, new: Node | None) -> None:
-    if new is not None and (old is None or old.status.state != new.status.state):
-        name = NodeState.Name(new.status.state).removeprefix("NODE_STATE_").lower()
-        _log.info(f"node {name}", node=new.id, hostname=new.description.hostname, reason=new.status.message)
+    if new is not None and (old is None or node_status(old) != node_status(new)):
+        reason = node_problems(new) or new.status.message
+        _log.info(f"node {node_status(new)}", node=new.id, hostname=new.description.hostname, reason=reason)
     elif new is None and old is not None:
         _log.info("node removed", node=old.id, hostname=old.description.hostname)
 

@@ -22,12 +22,12 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_proto.job_runs import SlotState, count_slots
 from orch_proto.modes import is_job, wanted_tasks
-from orch_proto.objects_pb2 import Node, NodeState, Service, Stack, Task
+from orch_proto.node_status import NODE_STATUSES, node_status
+from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 from orch_raft.engine import Observer, Role, Suffrage
 
 _FAST: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
-_NODE_STATES: Final = tuple(name.removeprefix("NODE_STATE_").lower() for name in NodeState.keys())  # noqa: SIM118 - an enum wrapper
 
 
 class ManagerMetrics:
@@ -211,15 +211,15 @@ class StateCollector:
     def _nodes(self) -> Iterator[Metric]:
         one_hot = GaugeMetricFamily("orch_node_state", "1 for the state a node is in.", labels=["node", "state"])
         total = GaugeMetricFamily("orch_nodes", "Nodes by state.", labels=["state"])
-        counted: Counter[str] = Counter(dict.fromkeys(_NODE_STATES, 0))
+        counted: Counter[str] = Counter(dict.fromkeys(NODE_STATUSES, 0))
         nodes = self._store.all(Node)
         names = Counter(node.description.hostname for node in nodes)
         for node in nodes:
             # A replaced host and its successor share a name, and Prometheus drops duplicate series.
             name = node.description.hostname if names[node.description.hostname] == 1 else ""
-            present = NodeState.Name(node.status.state).removeprefix("NODE_STATE_").lower()
+            present = node_status(node)
             counted[present] += 1
-            for state in _NODE_STATES:
+            for state in NODE_STATUSES:
                 one_hot.add_metric([name or node.id, state], float(state == present))
         for state, count in counted.items():
             total.add_metric([state], count)

@@ -291,7 +291,8 @@ class Playground:
         def all_ready() -> bool:
             info = self.info()
             voters = [one for one in info.members if one.reachable and not one.learner]
-            return info.nodes_by_state["ready"] == len(self.nodes) and len(voters) >= self.managers
+            connected = info.nodes_by_state["ready"] + info.nodes_by_state["unhealthy"]
+            return connected == len(self.nodes) and len(voters) >= self.managers
 
         wait_for(all_ready, "all nodes ready", limit_s)
 

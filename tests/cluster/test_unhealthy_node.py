@@ -38,6 +38,8 @@ def test_full_disk(clean: Playground) -> None:
     try:
         subprocess.run([*on_node, "fallocate", "--length=1M", folder / "filler"], check=True)
         wait_for(lambda: _reports(clean, f"{folder} is full"), "the node is unhealthy", LIMIT_S)
+        assert dict(clean.info().nodes_by_state) == {"unhealthy": 1}
+        assert any(f"{folder} is full" in warning for warning in clean.info().warnings)
         _assert_task_waits(clean, "is full")
     finally:
         subprocess.run([*on_node, "umount", "--lazy", folder], check=True)

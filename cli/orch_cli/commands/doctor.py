@@ -72,9 +72,11 @@ async def examine(stub: ControlAsyncStub) -> Examination:
     from orch_cli.commands.common import fetch
     from orch_cli.doctor.diagnosis import Examination
     from orch_proto import defaults, node_pb2
+    from orch_proto.node_status import node_problems
     from orch_proto.objects_pb2 import Cluster, Node, NodeState
     from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
 
+    members = [node for node in await fetch(stub, OBJECT_KIND_NODE) if isinstance(node, Node)]
     nodes = [
         node_pb2.ExaminedNode(
             node_id=node.id,
@@ -83,13 +85,13 @@ async def examine(stub: ControlAsyncStub) -> Examination:
             answers=node.status.state == NodeState.NODE_STATE_READY,
             manager_address=node.manager.address,
         )
-        for node in await fetch(stub, OBJECT_KIND_NODE)
-        if isinstance(node, Node)
+        for node in members
     ]
     nodes.sort(key=lambda node: node.node_id)
     (cluster,) = await fetch(stub, OBJECT_KIND_CLUSTER)
     assert isinstance(cluster, Cluster)
     found = Examination(nodes, data_path_port=cluster.spec.network.data_path_port or defaults.DATA_PATH_PORT)
+    found.unhealthy = {node.id: problems for node in members if (problems := node_problems(node))}
     identifier = uuid.uuid4().hex
     opened = await _step(stub, identifier, node_pb2.EXAMINATION_STEP_OPEN, nodes, found.data_path_port)
     try:

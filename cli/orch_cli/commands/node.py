@@ -68,7 +68,8 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
     """One row; the node that was asked has a star behind its id."""
     from orch_cli.output.units import format_memory
     from orch_proto.generic_resources import values_by_kind
-    from orch_proto.objects_pb2 import NodeState, Reachability
+    from orch_proto.node_status import node_problems, node_status
+    from orch_proto.objects_pb2 import Reachability
     from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 
     manager = ""
@@ -76,16 +77,13 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
         reach = Reachability.Name(node.manager.reachability).removeprefix("REACHABILITY_").capitalize()
         manager = "Leader" if node.manager.leader else reach
     availability = NodeAvailability.Name(node.spec.availability).removeprefix("NODE_AVAILABILITY_").capitalize()
-    problems = node.description.problems if node.status.state == NodeState.NODE_STATE_READY else ()
     return {
         "ID": f"{node.id} *" if node.id == own_id else node.id,
         "PlainID": node.id,
         "Self": "true" if node.id == own_id else "false",
         "Hostname": node.description.hostname,
-        "Status": "Unhealthy"
-        if problems
-        else NodeState.Name(node.status.state).removeprefix("NODE_STATE_").capitalize(),
-        "Problems": ", ".join(problems),
+        "Status": node_status(node).capitalize(),
+        "Problems": node_problems(node),
         "Availability": "Active" if availability == "Unspecified" else availability,
         "ManagerStatus": manager,
         "EngineVersion": node.description.engine.version,

@@ -40,6 +40,7 @@ class Examination:
         opened: what nodes said of themselves, by node id.
         probed: what they found of each other, by node id.
         refused: why a node that answers took no part, by node id.
+        unhealthy: why a connected node cannot start tasks, by node id.
         data_path_port: UDP port of overlays.
         clocks: clocks of nodes in Unix milliseconds, by node id, read within ``clocks_took_ms``.
     """
@@ -48,6 +49,7 @@ class Examination:
     opened: dict[str, NetworkExamineResult] = field(default_factory=dict)
     probed: dict[str, NetworkExamineResult] = field(default_factory=dict)
     refused: dict[str, str] = field(default_factory=dict)
+    unhealthy: dict[str, str] = field(default_factory=dict)
     clocks: dict[str, int] = field(default_factory=dict)
     clocks_took_ms: int = 0
     data_path_port: int = defaults.DATA_PATH_PORT
@@ -99,6 +101,10 @@ def _silent_nodes(examination: Examination) -> list[Finding]:
             pinged_by.setdefault(target, []).append(examination.name(source))
     found = []
     for node in examination.nodes:
+        if problems := examination.unhealthy.get(node.node_id):
+            todo = "read the log on that node: journalctl -u 'orch*' -p warning"
+            found.append(Finding("node", (node.hostname,), "cannot start tasks", problems, todo))
+            continue
         if node.answers:
             if not node.data_path_address:
                 found.append(_outside(node))
@@ -107,6 +113,7 @@ def _silent_nodes(examination: Examination) -> list[Finding]:
         if callers:
             why = f"its host answers {_listed(sorted(callers))}: orchd does not run there, or does not reach a manager"
             todo = "look there: systemctl status orchd; managers take connections at port 2377"
+            todo += "; if it left the cluster: orch node rm"
         else:
             why = f"nobody reaches its host either ({node.data_path_address or 'no address known'})"
             todo = "switch it on or mend its network; if it is gone for good: orch node rm --force"

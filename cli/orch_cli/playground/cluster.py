@@ -127,7 +127,7 @@ async def _wait_until_ready(found: Record, asked: NodePlace) -> None:
         except OrchError as error:
             why = str(error)
         else:
-            ready = state.nodes_by_state["ready"]
+            ready = state.nodes_by_state["ready"] + state.nodes_by_state["unhealthy"]
             managers = sum(member.reachable and not member.learner for member in state.members)
             if ready >= found.layout.node_count and managers >= found.managers:
                 return

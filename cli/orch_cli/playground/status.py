@@ -9,6 +9,7 @@ from orch_cli.playground import cluster, daemon, delays, faults, partition, reco
 from orch_cli.playground.layout import NodePlace
 from orch_cli.playground.record import Record
 from orch_proto import daemon_pb2, objects_pb2
+from orch_proto.node_status import node_status
 
 COLUMNS: Final = ("NODE", "ADDRESS", "DAEMON", "CLUSTER", "MANAGER", "STATE", "NETWORK")
 _NOTHING: Final = "-"
@@ -83,4 +84,4 @@ def _state(info: daemon_pb2.NodeInfoResponse, known: dict[str, objects_pb2.Node]
     one = known.get(info.node_id)
     if one is None:
         return "not in the cluster"
-    return objects_pb2.NodeState.Name(one.status.state).removeprefix("NODE_STATE_").lower()
+    return node_status(one)

@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} is down"
           action: "Its tasks are replaced elsewhere where they fit. Check the host, then: orch node inspect {{ $labels.node }}"
+      - alert: OrchNodeUnhealthy
+        expr: max by (node) (orch_node_state{state="unhealthy"}) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node {{ $labels.node }} cannot start tasks"
+          action: "Read the PROBLEMS column of orch node ls."
       - alert: OrchCommitSlow
         expr: orch:raft_commit_seconds:p99_5m > 0.5
         for: 5m

@@ -57,6 +57,19 @@ tests:
             exp_annotations:
               summary: "Node n2 is down"
               action: "Its tasks are replaced elsewhere where they fit. Check the host, then: orch node inspect n2"
+  - name: a node that stays unhealthy raises an alert
+    interval: 30s
+    input_series:
+      - series: 'orch_node_state{node="n2", state="unhealthy", instance="m1"}'
+        values: "1x20"
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OrchNodeUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: n2}
+            exp_annotations:
+              summary: "Node n2 cannot start tasks"
+              action: "Read the PROBLEMS column of orch node ls."
   - name: six failures in ten minutes are a crash loop, whatever their reasons
     interval: 30s
     input_series:

@@ -20,7 +20,8 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.store import Store
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Stack, Task
+from orch_proto.node_status import node_problems, node_status
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_raft.engine import Suffrage
 from orch_rpc import logs
 from orch_rpc.errors import OrchError, Unavailable
@@ -124,7 +125,12 @@ class ClusterApi:
             answer.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
             answer.tolerates = 0
         answer.warnings.extend(self._warnings(answer))
-        answer.nodes_by_state.update(Counter(node_state_name(node) for node in nodes.values()))
+        answer.warnings.extend(
+            f"{node.description.hostname} cannot start tasks: {problems}"
+            for node in nodes.values()
+            if (problems := node_problems(node))
+        )
+        answer.nodes_by_state.update(Counter(node_status(node) for node in nodes.values()))
         answer.tasks_by_state.update(Counter(states.state_name(task.status.state) for task in self._store.all(Task)))
         return answer
 
@@ -138,6 +144,9 @@ class ClusterApi:
                 f"there is no leader: {needed} of {len(voters)} managers must reach each other. Tasks run on; nothing "
                 f"can be changed"
             )
+            warnings.append("the counts of nodes and tasks may be out of date")
+            if answer.cluster.spec.autolock:
+                warnings.append("a restarted manager stays unreachable until you run `orch cluster unlock` on its host")
         else:
             lost = [member.hostname or member.node_id for member in voters if not member.reachable]
             if lost and not answer.tolerates:
@@ -184,8 +193,3 @@ class ClusterApi:
     async def unlock_key(self, action: control.UnlockKeyAction.ValueType) -> control.UnlockKeyResponse:
         """Shows the unlock key, turns autolock on or off, or makes another key."""
         return control.UnlockKeyResponse(unlock_key=await self._unlock_keys.act(action))
-
-
-def node_state_name(node: Node) -> str:
-    """A node's state as people see it: ready."""
-    return NodeState.Name(node.status.state).removeprefix("NODE_STATE_").lower()

@@ -12,7 +12,8 @@ from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest
-from orch_proto.objects_pb2 import Node, NodeState, Service, Task
+from orch_proto.node_status import node_problems, node_status
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.errors import InvalidArgument, Unavailable
 
 
@@ -35,8 +36,8 @@ def _words(event: Event) -> tuple[str, str]:
     old, new = event.old, event.new
     if isinstance(new, Task):
         return _task_words(old if isinstance(old, Task) else None, new)
-    if isinstance(new, Node) and isinstance(old, Node) and old.status.state != new.status.state:
-        return NodeState.Name(new.status.state).removeprefix("NODE_STATE_").lower(), new.status.message
+    if isinstance(new, Node) and isinstance(old, Node) and node_status(old) != node_status(new):
+        return node_status(new), node_problems(new) or new.status.message
     if isinstance(new, Service) and isinstance(old, Service):
         if old.update_status.state != new.update_status.state:
             return "update", new.update_status.message

@@ -173,3 +173,13 @@ def test_closed_ports_of_managers_name_who_needs_them() -> None:
     finding = only(examination)
     assert (finding.subject, finding.nodes) == ("port", ("b", "c"))
     assert "manager a at port 2377/tcp" in finding.what
+
+
+def test_an_unhealthy_node_is_reported_with_its_own_reason() -> None:
+    """The node's reason is shown, and a hung network process is not mistaken for a stopped daemon."""
+    for answers in (True, False):
+        examination = healthy()
+        examination.nodes[0].answers = answers
+        examination.unhealthy["a"] = "network process does not respond"
+        finding = only(examination)
+        assert (finding.nodes, finding.why, finding.note) == (("a",), "network process does not respond", False)

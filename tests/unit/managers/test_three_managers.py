@@ -103,6 +103,7 @@ def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
             assert info.no_leader_for_ms > 0
             assert info.tolerates == 0
             assert "there is no leader" in info.warnings[0]
+            assert "may be out of date" in info.warnings[1]
 
     asyncio.run(story())
 
