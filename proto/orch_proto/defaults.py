@@ -312,6 +312,9 @@ ORPHANED_AFTER_MS: Final = _integer(
 )
 AGENT_BACKOFF_FIRST_MS: Final = _integer(_G, "agent's first back-off", 100, "ms", "default", "Swarm's")
 AGENT_BACKOFF_LAST_MS: Final = _integer(_G, "agent's longest back-off", 8_000, "ms", "default", "Swarm's")
+CONNECT_TIMEOUT_MS: Final = _integer(
+    _G, "connecting to a node", 2_000, "ms", "limit", "covers the TLS handshake with a distant or busy host"
+)
 SHUTDOWN_LEADER_WAIT_MS: Final = _integer(
     _G, "a stopping node's wait for the leader", 3_000, "ms", "limit", "covers an election; then it proceeds alone"
 )

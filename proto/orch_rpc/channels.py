@@ -21,7 +21,8 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     ("grpc.max_send_message_length", defaults.REQUEST_BYTES),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", defaults.AGENT_BACKOFF_FIRST_MS),
-    ("grpc.min_reconnect_backoff_ms", defaults.AGENT_BACKOFF_FIRST_MS),
+    # Despite its name, this is the time limit of a connection attempt (gRPC's MIN_CONNECT_TIMEOUT).
+    ("grpc.min_reconnect_backoff_ms", defaults.CONNECT_TIMEOUT_MS),
     ("grpc.max_reconnect_backoff_ms", defaults.AGENT_BACKOFF_LAST_MS),
     ("grpc.enable_http_proxy", 0),
     ("grpc.default_authority", "orch"),

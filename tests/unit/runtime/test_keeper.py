@@ -59,9 +59,7 @@ def test_an_exit_waits_for_room(watcher: Keeper, tmp_path: Path, monkeypatch: py
     """While the journal cannot be written the kernel keeps the exit; with room again it is told, and told once."""
     write = os.write
     monkeypatch.setattr(keeper.os, "write", lambda fd, data: write(fd, data[:5]) if fd == watcher.journal else 0)
-    child = os.fork()
-    if child == 0:
-        os._exit(42)
+    child = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 42"], {})
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
     journal = ExitJournal(str(tmp_path / "exits.journal"))
     watcher._collect()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import grpc
 
+from orch_rpc.channels import CLIENT_OPTIONS
 from orch_rpc.identity import IdentitySource
 from orch_rpc.tls import ManagerChannels
 from unit.trust.servers import TestCluster, store_with
@@ -49,5 +50,23 @@ def test_who_speaks_with_one_manager_keeps_no_other_channel(tmp_path: Path) -> N
         assert second.get_state() is not SHUTDOWN
         assert channels.only("127.0.0.1:2") is second
         await channels.close()
+
+    asyncio.run(story())
+
+
+def test_a_slow_manager_is_reached_at_the_first_attempt(tmp_path: Path) -> None:
+    """A distant or busy manager may need much longer for a handshake than the first reconnection delay."""
+
+    async def story() -> None:
+        address = f"unix://{tmp_path}/s"
+        server = grpc.aio.server()
+        server.add_insecure_port(address)  # listens, but does not answer before it starts
+        async with grpc.aio.insecure_channel(address, CLIENT_OPTIONS) as channel:
+            call = channel.unary_unary("/no.Such/Method")(b"", timeout=30)
+            await asyncio.sleep(0.4)
+            await server.start()
+            code = await call.code()
+        await server.stop(None)
+        assert code is grpc.StatusCode.UNIMPLEMENTED
 
     asyncio.run(story())
