@@ -1,12 +1,17 @@
 """The control loops cope with large objects, on a whole manager in virtual time."""
 
 import asyncio
+from operator import methodcaller
 
 import pytest
 
+from orch_manager import tasks as states
 from orch_manager.store import store
-from orch_proto.objects_pb2 import Stack
-from simulation.cluster import SimulatedCluster, service, stack
+from orch_proto.control_pb2 import RemoveRequest, UpdateRequest
+from orch_proto.objects_pb2 import Node, Stack, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_WORKER
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from simulation.cluster import MIB, SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
 
@@ -44,6 +49,53 @@ def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch
             await asyncio.sleep(10)
             assert cluster.unconverged()
         await cluster.converge()
+        await cluster.finish()
+
+    run(story())
+
+
+@pytest.mark.parametrize("steps", ["down drain remove", "drain down remove", "remove"])
+def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch, steps: str) -> None:
+    """Tasks move off a node that is down, drained or removed, although they do not fit into one transaction."""
+
+    async def story() -> None:
+        cluster = SimulatedCluster(1, nodes=2)
+        cluster.behaviour.step_s = 0.5
+        await cluster.start()
+        objects, (survivor, retired) = cluster.manager.control._objects, cluster.agents
+
+        def node() -> Node:
+            copy = Node()
+            copy.CopyFrom(next(each for each in cluster.store.all(Node) if each.id == retired.node_id))
+            return copy
+
+        await asyncio.sleep(2)
+        worker = node()
+        worker.role = worker.spec.desired_role = NODE_ROLE_WORKER
+        await cluster.store.update(methodcaller("update", worker), reason="demote")
+        web = service("web", 24)
+        web.task.container.env.append("A=" + "a" * 300_000)
+        await cluster.apply(stack(web))
+        await cluster.converge()
+        monkeypatch.setattr(store, "TRANSACTION_BYTES", 3 * MIB)
+        assert sum(task.spec.ByteSize() for task in cluster.store.find(Task, node_id=worker.id)) > 3 * MIB
+
+        for step in steps.split():
+            if step == "drain":
+                request = UpdateRequest(kind=OBJECT_KIND_NODE, id=worker.id, version_index=node().meta.version_index)
+                request.spec.node.CopyFrom(node().spec)
+                request.spec.node.availability = NODE_AVAILABILITY_DRAIN
+                await objects.update(request)
+            else:
+                retired.connected = False
+                retired.stop()
+            if step == "remove":
+                await objects.remove(RemoveRequest(kind=OBJECT_KIND_NODE, reference=worker.id, force=steps == step))
+            await asyncio.sleep(25 if step == "down" else 2)
+            await cluster.converge()
+            assert len(survivor.running()) == 24
+        assert cluster.store.get(Node, worker.id) is None
+        assert all(states.has_ended(task) for task in cluster.store.find(Task, node_id=worker.id))
         await cluster.finish()
 
     run(story())
