@@ -44,6 +44,8 @@ class Allocator:
         self._starved_networks: set[str] = set()
         self._starved_services: set[str] = set()
         self._stuck: dict[str, None] = {}
+        #: Why a service has no virtual address yet, by service id.
+        self._vip_failures: dict[str, str] = {}
         #: Full networks that cannot grow, until a network or a route goes away.
         self._cannot_grow: set[str] = set()
         self._data_path_port = 0
@@ -136,6 +138,7 @@ class Allocator:
                 book.release(f"service {service_id}")
             self._services.discard(service_id)
             self._starved_services.discard(service_id)
+            self._vip_failures.pop(service_id, None)
             self._retry_stuck()
             return
         self._ports.hold(service_id, new.endpoint.ports)
@@ -237,6 +240,7 @@ class Allocator:
     # ---- services ----------------------------------------------------------------------------------
 
     def _allocate_service(self, workspace: Workspace, service_id: str) -> None:
+        self._vip_failures.pop(service_id, None)
         service = workspace.get(Service, service_id)
         if service is None or service.pending_delete:
             return
@@ -251,7 +255,8 @@ class Allocator:
         del endpoint.ports[:]
         endpoint.ports.extend(ports)
         endpoint.spec.CopyFrom(service.spec.endpoint)
-        if not self._allocate_virtual_ips(workspace, edited):
+        if why := self._allocate_virtual_ips(workspace, edited):
+            self._vip_failures[service_id] = why
             self._starved_services.add(service_id)
             return
         if edited.endpoint != service.endpoint:
@@ -259,30 +264,31 @@ class Allocator:
             self._services.discard(service_id)
         self._retry_stuck()
 
-    def _allocate_virtual_ips(self, workspace: Workspace, service: Service) -> bool:
-        """Fills in the addresses on each network of a service in VIP mode; False when one cannot be had yet."""
+    def _allocate_virtual_ips(self, workspace: Workspace, service: Service) -> str:
+        """Fills in the addresses on each network of a service in VIP mode. Returns why that failed, or ""."""
         endpoint = service.endpoint
-        wanted: list[str] = []
+        wanted: dict[str, str] = {}
         if service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR:
             for target in service.spec.task.networks:
                 network = workspace.get(Network, target.target)
                 if network is not None and network.spec.driver not in network_needs.DIRECT_DRIVERS:
-                    wanted.append(network.id)
+                    wanted[network.id] = network.spec.annotations.name
         owner = f"service {service.id}"
-        for vip in endpoint.virtual_ips:
-            if vip.network_id not in wanted and vip.network_id in self._books:
-                self._books[vip.network_id].release(owner)
-        try:
-            fresh = [
-                VirtualIp(network_id=each, address=address)
-                for each in wanted
-                for address in self._books[each].allocate(owner)
-            ]
-        except (KeyError, NoAddress):
-            return False
+        fresh: list[VirtualIp] = []
+        for network_id, name in wanted.items():
+            if network_id not in self._books:
+                return _no_subnet(name)
+            try:
+                addresses = self._books[network_id].allocate(owner)
+            except NoAddress as error:
+                return f"{error} (network {name})"
+            fresh += (VirtualIp(network_id=network_id, address=address) for address in addresses)
+        # Release last: after a failure, the stored service still uses its old addresses.
+        for network_id in self._books.keys() - wanted.keys():
+            self._books[network_id].release(owner)
         del endpoint.virtual_ips[:]
         endpoint.virtual_ips.extend(fresh)
-        return True
+        return ""
 
     # ---- tasks -------------------------------------------------------------------------------------
 
@@ -315,7 +321,7 @@ class Allocator:
                 return (
                     f"waits for its published port, which service {holder.spec.annotations.name} has"
                     if holder is not None
-                    else "waits for its published ports"
+                    else self._vip_failures.get(service.id, "waits for its published ports")
                 )
             task.endpoint.CopyFrom(service.endpoint)
         del task.networks[:]
@@ -329,7 +335,7 @@ class Allocator:
             attachment.needs.extend(network_needs.needs_of(network.spec))
             book = self._books.get(network.id)
             if book is None:
-                return f"waits for a subnet of network {network.spec.annotations.name}: no address pool has one left"
+                return _no_subnet(network.spec.annotations.name)
             if network.spec.driver in network_needs.DIRECT_DRIVERS:
                 book.reserve(host_addresses(workspace))
             why = _take_addresses(book, task.id, wish, attachment)
@@ -337,6 +343,10 @@ class Allocator:
                 return f"{why} (network {network.spec.annotations.name})"
             task.networks.append(attachment)
         return ""
+
+
+def _no_subnet(network_name: str) -> str:
+    return f"waits for a subnet of network {network_name}: no address pool has one left"
 
 
 def _take_addresses(
