@@ -229,3 +229,16 @@ async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> Non
     volumes = [claim.volume for node in cluster.store.all(Node) for claim in node.volume_claims]
     assert volumes.count("work") == defaults.JOB_VOLUME_CLAIMS
     assert sum(volume.startswith("part-") for volume in volumes) == count
+
+
+@simulated
+async def test_the_advice_uses_the_id_of_a_node_with_an_ambiguous_name(cluster: SimulatedCluster) -> None:
+    """A host that joins again has the name of its old node, so only the id works in a command."""
+    await cluster.stop()
+    for agent in cluster.agents[1:]:
+        agent.description.hostname = "twin"
+    await cluster.start()
+    await asyncio.sleep(2)
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    assert tasks(cluster)[0].status.message.endswith("orch node drain --force node2")

@@ -79,6 +79,8 @@ class Affinities:
         name, reason = refusal(self._demand, info)
         if name == "ready":
             state = reason if states.node_is_up(info.node) else "down"
+            if sum(each.node.description.hostname == node for each in self._nodes.infos.values()) > 1:
+                node = info.node.id
             return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
         is_blocked = may_fit_after_stops(self._demand, info) if reason else task.desired_state != states.READY
