@@ -62,7 +62,8 @@ def small_disk(playground: Playground, node: int) -> Iterator[SmallDisk]:
         _stop(playground, node)
         shutil.rmtree(aside)
         shutil.copytree(folder, aside, ignore=shutil.ignore_patterns(_FILLER))
-        subprocess.run(["umount", str(folder)], check=True)
+        # A killed process keeps its files open until its last thread has exited.
+        wait_for(lambda: subprocess.run(["umount", str(folder)], check=False).returncode == 0, "the disk is unmounted")
         folder.rmdir()
         aside.rename(folder)
         playground.start(node)

@@ -313,7 +313,10 @@ class Playground:
             try:
                 with opener.open(f"http://{self.node.address}:{port}{path}", timeout=3) as answer:
                     return answer.read().decode()
-            except (urllib.error.URLError, OSError):
+            except urllib.error.HTTPError as response:
+                response.close()
+                return None
+            except OSError:
                 return None
 
         return wait_for(ask, f"an answer at port {port}", limit_s)

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import sysconfig
 import venv
 from collections.abc import Iterator
@@ -21,6 +22,8 @@ from cluster import playground_driver
 from cluster.conftest import build_test_image, standing
 from cluster.playground_driver import ORCH, Playground, own_subnet, task_processes, wait_for
 from orch_agent.upgrade import network_process_ids
+
+pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previous release needs Python 3.11 to 3.13")
 
 #: Move this forward with each release.
 PREVIOUS_RELEASE = "15074c6"

@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import subprocess
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -56,13 +57,10 @@ def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode
             expected[plan["id"]] = code
             plans.append(plan)
         supervisor = node.pids()["supervisor"]
-        child = os.fork()
-        if child == 0:
-            time.sleep(choose.random() * 0.05)
-            os.kill(supervisor, 9)
-            os._exit(0)
+        killer = threading.Timer(choose.random() * 0.05, os.kill, (supervisor, 9))
+        killer.start()
         _persistently_run(node, plans)
-        os.waitpid(child, 0)
+        killer.join()
 
     def all_exited() -> dict[str, ContainerState] | None:
         try:

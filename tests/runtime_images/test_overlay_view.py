@@ -15,7 +15,8 @@ from orch_agent.images.tarwrite import write_layer
 # Changes a mounted overlay at random and prints what it then shows; the mounts are gone with the namespace.
 SCRIPT = r"""
 set -e
-mount -t overlay overlay -o "$1" "$2"
+# Since util-linux 2.39, mount prefers a system call that limits an option to 256 bytes.
+LIBMOUNT_FORCE_MOUNT2=always mount -t overlay overlay -o "$1" "$2"
 cd "$2"
 $3
 find . -mindepth 1 \( -type f -printf 'f %m %P ' -exec cat {} \; -printf '\n' \) \
