@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 import urllib.parse
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -61,6 +62,9 @@ class Prometheus:
         try:
             with self._opener.open(f"http://{ADDRESS}/-/ready", timeout=5) as answer:
                 return bool(answer.status == 200)
+        except urllib.error.HTTPError as response:
+            response.close()
+            return False
         except OSError:
             return False
 
