@@ -345,6 +345,10 @@ class Engine:
         if fresh.router is None or len(plan) > 1:
             self.enable_ipv6(plan, fresh.fd)
         fresh.link.execute(configure_requests(plan, linked_ahead=fresh.router is not None))
+        for where in task.networks:
+            router = self.routers[where.network_id]
+            if router.links_ahead and router is not fresh.router:  # a veth pair that was created just now
+                router.activate_link(router.tasks[task.task_id].index)
 
     def enable_ipv6(self, plan: Sequence[InterfacePlan], namespace_fd: int) -> None:
         """Let IPv6 onto the links of a task that have it; nothing at all for others."""

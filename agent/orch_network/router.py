@@ -176,6 +176,10 @@ class Router:
         self._spares.add(index)
         return index
 
+    def activate_link(self, index: int) -> None:
+        """Make a task's link carry packets at once, after its other end has come up."""
+        self._link.execute([rt.activate_link(index, link_name(index))])
+
     def _create_link(self, index: int, there: LinkPlace) -> Request:
         near = rt.LinkEnd(link_name(index), limits.GATEWAY_MAC, index)
         far = rt.LinkEnd(there.name, link_mac(index), there.index, there.netns_fd)

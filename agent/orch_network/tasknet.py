@@ -90,6 +90,7 @@ class FreshNamespace:
                 _let_ipv6_onto(FIRST_LINK)
         next_hops = [_next_hop(_FIRST_INDEX, family) for family in router.families]
         self.link.execute([rt.set_link_up(_FIRST_INDEX, FIRST_LINK), *map(rt.replace_neighbour, next_hops)])
+        router.activate_link(self.spare)
 
     def release(self) -> None:
         """Release what only the attach needed."""

@@ -100,6 +100,14 @@ def set_link_up(index: int, name: str) -> Request:
     return Request(f"bring up {name}", RTM_NEWLINK, 0, _IFINFO.pack(AF_UNSPEC, 0, index, IFF_UP, IFF_UP))
 
 
+def activate_link(index: int, name: str) -> Request:
+    """Apply a pending carrier change now; the link drops packets until then.
+
+    Since Linux 6.8, reading a link has this effect. Older kernels apply the change a moment later.
+    """
+    return Request(f"activate {name}", RTM_GETLINK, 0, _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0))
+
+
 def set_link_mac(index: int, name: str, mac: bytes) -> Request:
     """Change a link's MAC; the kernel forgets the neighbours behind it."""
     body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + attribute(IFLA_ADDRESS, mac)
