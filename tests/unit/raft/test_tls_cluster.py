@@ -148,11 +148,12 @@ def test_a_manager_speaks_for_itself_alone(tmp_path: Path) -> None:
         chunk = raft_pb2.RaftSnapshotChunk(term=99, meta=raft_pb2.RaftSnapshotMeta(index=9, term=9), **{"from": 2})
         for identity in (cluster.authority.manager("node-9"), cluster.authority.worker("node-2")):
             async with mutual_channels(cluster.source(identity))(address) as channel:
-                for call in (
-                    RaftStub(channel).Stream(iter([batch])),  # type: ignore[call-overload]
-                    RaftStub(channel).Snapshot(iter([chunk])),  # type: ignore[call-overload]
-                ):
-                    assert await call.code() is grpc.StatusCode.PERMISSION_DENIED
+                for method, message in ((RaftStub(channel).Stream, batch), (RaftStub(channel).Snapshot, chunk)):
+                    # gRPC's client can report INTERNAL if the refusal arrives while it is still writing.
+                    for _ in range(10):
+                        if (code := await method(iter([message])).code()) is not grpc.StatusCode.INTERNAL:
+                            break
+                    assert code is grpc.StatusCode.PERMISSION_DENIED
         assert cluster.members[1].engine.status().term < 99
         await cluster.stop()
 
