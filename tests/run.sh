@@ -81,8 +81,9 @@ cgroups_before=$(cgroups)
 run_tests "${privileged[@]}" -m "not long" --dist loadfile --tx "3*popen//python=tests/isolated.sh python" "$@"
 # Long tests need all cores, and some download packages.
 [ ${#marks[@]} != 0 ] || run_tests "${privileged[@]}" -m long "$@"
-if [ "${CI:-}" = true ] && ! diff <(echo "$cgroups_before") <(cgroups); then
-  echo 'run.sh: the tests leaked these cgroups' >&2
+leaked=$(comm -13 <(echo "$cgroups_before") <(cgroups))
+if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then
+  printf 'run.sh: the tests leaked these cgroups:\n%s\n' "$leaked" >&2
   status=1
 fi
 exit "$status"
