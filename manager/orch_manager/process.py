@@ -140,7 +140,7 @@ class Manager:
             self.store,
             stacks=Stacks(self.store, calls, clock=self._clock, ids=self._ids),
             objects=Objects(self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids),
-            streams=Streams(self.store, broker, errands, self._scope, options.node_id),
+            streams=Streams(self.store, broker, errands, options.node_id),
             calls=calls,
             cluster=ClusterApi(
                 self.store,

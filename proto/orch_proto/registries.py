@@ -33,3 +33,8 @@ def login_name(registry: str, stack: str = "") -> str:
 def stack_of(name: str) -> str:
     """The stack in a login's name; empty for one of the whole cluster."""
     return name.rpartition(f"_{_MARK}")[0]
+
+
+def is_cluster_login(name: str) -> bool:
+    """Whether a secret of this name would hold a login of the whole cluster."""
+    return name.startswith(_MARK)

@@ -4,6 +4,7 @@
     MANAGER    a manager's certificate
     WORKER     a worker's certificate; only ever for its own node (`Call.require_node`)
     ADMIN      a user's certificate with the role admin; DEPLOY and READ alike
+    LIMITED    the role deploy with a stack prefix; each request must also pass `Policy.check_scope`
     ANONYMOUS  TLS without a certificate: somebody who wants to join
 
 A call that a manager forwards is judged by its original caller.
@@ -33,12 +34,14 @@ class Callers(Flag):
     DEPLOY = auto()
     ADMIN = auto()
     ANONYMOUS = auto()
+    LIMITED = auto()
 
-    READERS = LOCAL | MANAGER | READ | DEPLOY | ADMIN
-    DEPLOYERS = LOCAL | DEPLOY | ADMIN
+    READERS = LOCAL | MANAGER | READ | LIMITED | DEPLOY | ADMIN
+    DEPLOYERS = LOCAL | LIMITED | DEPLOY | ADMIN
+    UNLIMITED_DEPLOYERS = LOCAL | DEPLOY | ADMIN
     ADMINS = LOCAL | ADMIN
     NODES = MANAGER | WORKER
-    ANYBODY_KNOWN = LOCAL | MANAGER | WORKER | READ | DEPLOY | ADMIN
+    ANYBODY_KNOWN = LOCAL | MANAGER | WORKER | READ | LIMITED | DEPLOY | ADMIN
 
 
 _USERS: Final = {UserRole.READ: Callers.READ, UserRole.DEPLOY: Callers.DEPLOY, UserRole.ADMIN: Callers.ADMIN}
@@ -52,7 +55,23 @@ _KINDS: Final = {
 
 def set_of(caller: Caller) -> Callers:
     """The set that a caller belongs to."""
+    if caller.stack_prefix and caller.user_role is UserRole.DEPLOY:
+        return Callers.LIMITED
     return _KINDS[caller.kind] if caller.user_role is None else _USERS[caller.user_role]
+
+
+@dataclass(frozen=True, slots=True)
+class Variants:
+    """The kinds of request that one method carries. A kind that is not listed is denied."""
+
+    #: Returns the kind of a request, or of one message of a stream.
+    kind_of: Callable[[Any], str]
+    #: Who may send each kind.
+    callers: Mapping[str, Callers]
+
+    def __call__(self, request: Any) -> Callers:
+        """Returns who may send a request."""
+        return self.callers.get(self.kind_of(request), Callers.NOBODY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +89,48 @@ class Rule:
     callers: Callers
     writes: bool = False
     tell: Callable[[Any], str] = lambda _request: ""
-    narrow: Callable[[Any], Callers] | None = None
+    narrow: Variants | None = None
     is_write: Callable[[Any], bool] | None = None
 
 
 # ---- what a request is about -----------------------------------------------------------------------
 
-_DEPLOYED: Final = frozenset({"service", "network", "secret", "config", "volume", "stack"})
+_OBJECT_KINDS: Final = {
+    **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.DEPLOYERS),
+    **dict.fromkeys(("task", "node", "cluster"), Callers.ADMINS),
+}
+_NODE_CALLS: Final = {
+    "disk_usage": Callers.READERS,
+    "image_list": Callers.READERS,
+    "image_inspect": Callers.READERS,
+    "image_transfers": Callers.READERS,
+    "volume_list": Callers.READERS,
+    "task_stats": Callers.READERS,
+    "image_tag": Callers.UNLIMITED_DEPLOYERS,
+    "image_remove": Callers.UNLIMITED_DEPLOYERS,
+    "image_resolve": Callers.UNLIMITED_DEPLOYERS,
+    "volume_remove": Callers.UNLIMITED_DEPLOYERS,
+    "network_examine": Callers.UNLIMITED_DEPLOYERS,
+    "ports_try": Callers.UNLIMITED_DEPLOYERS,
+}
+#: The kind of the messages that follow the start of a stream.
+_INPUT: Final = "input"
+#: Calls about a task go through Exec only, where the manager resolves the task and fills in its id.
+_TASK_RELAYS: Final = dict.fromkeys(
+    ("exec", "attach", "copy_in", "copy_out", "pause", "processes", _INPUT), Callers.DEPLOYERS
+)
+_NODE_RELAYS: Final = {
+    "image_build": Callers.DEPLOYERS,
+    "image_fetch": Callers.DEPLOYERS,
+    "image_import": Callers.DEPLOYERS,
+    "image_load": Callers.DEPLOYERS,
+    "image_pull": Callers.DEPLOYERS,
+    "image_push": Callers.DEPLOYERS,
+    "image_save": Callers.UNLIMITED_DEPLOYERS,
+    "image_prune": Callers.UNLIMITED_DEPLOYERS,
+    "registry_check": Callers.DEPLOYERS,
+    _INPUT: Callers.DEPLOYERS,
+}
 
 
 def _kind_word(kind: ObjectKind.ValueType) -> str:
@@ -86,8 +140,12 @@ def _kind_word(kind: ObjectKind.ValueType) -> str:
         return f"kind {kind}"
 
 
-def _by_kind(word: str) -> Callers:
-    return Callers.DEPLOYERS if word in _DEPLOYED else Callers.ADMINS
+def _task_relay(request: control.ExecRequest) -> str:
+    return (request.start.task_call.WhichOneof("call") or "exec") if request.HasField("start") else _INPUT
+
+
+def _node_relay(request: control.SendToNodeRequest) -> str:
+    return (request.start.call.WhichOneof("call") or "") if request.HasField("start") else _INPUT
 
 
 def _tell_create(request: control.CreateRequest) -> str:
@@ -116,17 +174,19 @@ _CONTROL: Final[Mapping[str, Rule]] = {
     "Get": _read(),
     "List": _read(),
     "Create": _write(
-        Callers.DEPLOYERS, _tell_create, narrow=lambda request: _by_kind(request.spec.WhichOneof("spec") or "")
+        Callers.DEPLOYERS,
+        _tell_create,
+        narrow=Variants(lambda request: request.spec.WhichOneof("spec") or "", _OBJECT_KINDS),
     ),
     "Update": _write(
         Callers.DEPLOYERS,
         lambda request: f"{_kind_word(request.kind)} {request.id}",
-        narrow=lambda request: _by_kind(_kind_word(request.kind)),
+        narrow=Variants(lambda request: _kind_word(request.kind), _OBJECT_KINDS),
     ),
     "Remove": _write(
         Callers.DEPLOYERS,
         lambda request: f"{_kind_word(request.kind)} {request.reference}",
-        narrow=lambda request: _by_kind(_kind_word(request.kind)),
+        narrow=Variants(lambda request: _kind_word(request.kind), _OBJECT_KINDS),
     ),
     "ScaleServices": _write(
         Callers.DEPLOYERS,
@@ -140,14 +200,20 @@ _CONTROL: Final[Mapping[str, Rule]] = {
     "CallNodes": _write(
         Callers.READERS,
         _tell_call,
-        narrow=lambda request: (
-            Callers.READERS if request.call.WhichOneof("call") in READ_ONLY_CALLS else Callers.DEPLOYERS
-        ),
+        narrow=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),
         is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
     ),
     "Logs": _read(),
-    "Exec": _write(Callers.DEPLOYERS),
-    "SendToNode": _write(Callers.DEPLOYERS),
+    "Exec": _write(
+        Callers.DEPLOYERS,
+        lambda request: f"{_task_relay(request)} in {request.start.target}",
+        narrow=Variants(_task_relay, _TASK_RELAYS),
+    ),
+    "SendToNode": _write(
+        Callers.DEPLOYERS,
+        lambda request: f"{_node_relay(request)} on node {request.start.node or '(local)'}",
+        narrow=Variants(_node_relay, _NODE_RELAYS),
+    ),
 }
 _CA: Final[Mapping[str, Rule]] = {
     # Managers forward those of others.
@@ -216,7 +282,7 @@ def who_may(callers: Callers) -> str:
     """A set in words: "admin, deploy"."""
     names = {
         Callers.ADMIN: "users with the role admin",
-        Callers.DEPLOY: "users with the role deploy",
+        Callers.DEPLOY: "users with the role deploy" + ("" if Callers.LIMITED in callers else " and no stack prefix"),
         Callers.READ: "users with the role read",
         Callers.MANAGER: "managers",
         Callers.WORKER: "workers",

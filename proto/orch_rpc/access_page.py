@@ -20,15 +20,18 @@ HEAD: Final = """\
 Generated from `proto/orch_rpc/access.py` by `python proto/orch_rpc/access_page.py`; do not edit it by hand.
 *local* is the unix socket of a manager's host (root, and the group orch); *read*, *deploy* and *admin* are roles in
 users' certificates; *anonymous* is TLS without a certificate, on the port for joining. What is not in the table nobody
-may call. Every call of a method that writes leaves an audit line, and so does every refusal. Where a method says
-"by content", the request decides too: `deploy` may create, change and remove services, networks, secrets, configs
-and volumes, no nodes and not the cluster; `read` may put questions to nodes that change nothing.
+may call. Every call of a method that writes leaves an audit line, and so does every refusal.
+
+*limited* is the role `deploy` with a stack prefix. Its requests must also stay within its own stacks, and it reads only
+those ([trust](trust.md)). A method marked "by content" has one row for each kind of request, and other kinds are
+denied. Every message of such a stream is checked; *input* is the data that follows the first message.
 """
 _COLUMNS: Final = (
     ("local", Callers.LOCAL),
     ("manager", Callers.MANAGER),
     ("worker", Callers.WORKER),
     ("read", Callers.READ),
+    ("limited", Callers.LIMITED),
     ("deploy", Callers.DEPLOY),
     ("admin", Callers.ADMIN),
     ("anonymous", Callers.ANONYMOUS),
@@ -39,8 +42,15 @@ def _row(path: str, rule: Rule) -> str:
     notes = ["writes"] if rule.writes else []
     if rule.narrow is not None:
         notes.append("by content")
-    cells = ["yes" if callers & rule.callers else "" for _, callers in _COLUMNS]
-    return f"| {path.rpartition('/')[2]} | {' | '.join(cells)} | {', '.join(notes)} |"
+    method = path.rpartition("/")[2]
+    kinds = rule.narrow.callers if rule.narrow is not None else {}
+    rows = [f"| {method} | {_cells(rule.callers)} | {', '.join(notes)} |"]
+    rows += [f"| {method}: {kind} | {_cells(rule.callers & allowed)} |  |" for kind, allowed in kinds.items()]
+    return "\n".join(rows)
+
+
+def _cells(allowed: Callers) -> str:
+    return " | ".join("yes" if callers & allowed else "" for _, callers in _COLUMNS)
 
 
 def page() -> str:

@@ -127,8 +127,9 @@ def _no_node(_node_id: str) -> bool:
     return False
 
 
-def _no_scope(_caller: Caller, _method: str, _request: Any) -> None:
-    """For servers that have nothing which belongs to a stack."""
+def _no_scope(caller: Caller, method: str, _request: Any) -> None:
+    """Denies limited users on a server that cannot check their scope."""
+    raise PermissionDenied(f"cannot answer {method}", f"{caller} is limited to stacks", "ask an admin")
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +142,7 @@ class Policy:
         is_demoted: whether a node is a worker by now: a manager's certificate that it may still have then opens nothing
             but consensus, which has its own members, and whose followers may not know yet who was promoted.
         check_scope: refuses (PermissionDenied) a request of a user who is limited to some stacks; given the caller, the
-            method ("Control/ApplyStack") and the request. Not asked for streams of requests: their handlers ask.
+            method ("Control/ApplyStack") and the request. Called for reads too, and for every message of a stream.
         audit: where entries go.
         clock_unix_ms: the time.
     """
@@ -205,6 +206,38 @@ async def _hear_out(requests: AsyncIterator[Any]) -> None:
             await anext(requests, None)
 
 
+def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
+    if not set_of(caller) & allowed:
+        raise PermissionDenied(f"cannot answer {what}", f"{caller} may not do this", f"who may: {who_may(allowed)}")
+
+
+class _CheckedStream:
+    """Replaces both the request iterator and the context of a stream, so that a handler reads no unchecked message."""
+
+    def __init__(self, requests: AsyncIterator[Any], context: Any, check: Callable[[Any], None]) -> None:
+        self._requests = requests
+        self._context = context
+        self._check = check
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def __aiter__(self) -> _CheckedStream:
+        return self
+
+    async def __anext__(self) -> Any:
+        message = await anext(self._requests)
+        self._check(message)
+        return message
+
+    async def read(self) -> Any:
+        """Returns the next message, or gRPC's end-of-stream marker."""
+        message = await self._context.read()
+        if message is not grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the stubs
+            self._check(message)
+        return message
+
+
 class _Guard:
     """One call's handler behind the table."""
 
@@ -227,12 +260,13 @@ class _Guard:
         self._many_requests = many_requests
         self._writes = writes
         self._began_s = time.monotonic()
+        self._denial: OrchError | None = None
 
     async def single(self, request: Any, context: Any) -> Any:
         """For handlers that are coroutines."""
         call = await self._admit(request, context)
         try:
-            answer = await self._behaviour(request, context)
+            answer = await self._behaviour(*self._arguments(call, request, context))
         except BaseException as error:
             self._audit(call, error)
             raise
@@ -242,16 +276,43 @@ class _Guard:
     async def stream(self, request: Any, context: Any) -> AsyncIterator[Any]:
         """For handlers that are asynchronous generators."""
         call = await self._admit(request, context)
-        answers = self._behaviour(request, context)
+        answers = self._behaviour(*self._arguments(call, request, context))
         try:
             async for answer in answers:
+                if self._denial is not None:
+                    break
+                if call.caller.kind is CallerKind.USER:
+                    self._check_caller(call.caller)  # a stream must not outlive the certificate
                 yield answer
+            self._raise_denial()
         except BaseException as error:
             self._audit(call, error)
             raise
         finally:
             await answers.aclose()
         self._audit(call)
+
+    def _raise_denial(self) -> None:
+        """Fails the call if one of its messages was denied, even if the handler has caught that error."""
+        if self._denial is not None:
+            raise self._denial
+
+    def _arguments(self, call: Call, request: Any, context: Any) -> tuple[Any, Any]:
+        """Returns the handler's arguments. Streams whose messages can affect the decision are wrapped."""
+        if not self._many_requests or (self._rule.narrow is None and call.caller.kind is not CallerKind.USER):
+            return request, context
+
+        def check(message: Any) -> None:
+            call.subject = call.subject or self._rule.tell(message)
+            try:
+                self._check_caller(call.caller)
+                self._check_request(call.caller, message)
+            except OrchError as error:
+                self._denial = error
+                raise
+
+        stream = _CheckedStream(request, context, check)
+        return stream, stream
 
     async def _admit(self, request: Any, context: Any) -> Call:
         """Checks the caller and the request, and makes the call known to the handler."""
@@ -300,14 +361,15 @@ class _Guard:
 
     def _check_method(self, caller: Caller, request: Any) -> None:
         """Whether the caller may call this, and may ask just this."""
-        rule, allowed = self._rule, self._rule.callers
-        if self._one_request and rule.narrow is not None:
-            allowed &= rule.narrow(request)
-        if not set_of(caller) & allowed:
-            raise PermissionDenied(
-                f"cannot answer {self._method}", f"{caller} may not do this", f"who may: {who_may(allowed)}"
-            )
-        if caller.stack_prefix and rule.writes and self._one_request:
+        _require_member(caller, self._rule.callers, self._method)
+        if self._one_request:
+            self._check_request(caller, request)
+
+    def _check_request(self, caller: Caller, request: Any) -> None:
+        """Checks a request, or one message of a stream, against the table and the caller's scope."""
+        if (variants := self._rule.narrow) is not None:
+            _require_member(caller, variants(request), f"{self._method} ({variants.kind_of(request) or 'empty'})")
+        if caller.stack_prefix:
             self._policy.check_scope(caller, self._method, request)
 
     def _audit(self, call: Call, error: BaseException | None = None) -> None:

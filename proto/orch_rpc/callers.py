@@ -13,6 +13,8 @@ from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
 
 #: Metadata in which a manager that forwards a call names the original caller.
 FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
+#: Metadata in which a caller on the unix socket names the user whose lower rights apply to the call.
+ACT_AS_KEY: Final = "orch-act-as-bin"
 _MAX_FORWARDED_BYTES: Final = 1024
 _KNOWN_CERTIFICATES: Final = 1024  # parsed once, not for every call
 _TLS_VERSION: Final = b"TLSv1.3"
@@ -96,20 +98,45 @@ LOCAL: Final = Caller(CallerKind.LOCAL)
 ANONYMOUS: Final = Caller(CallerKind.ANONYMOUS)
 
 
+def act_as(name: str, role: UserRole, stack_prefix: str = "") -> tuple[tuple[str, bytes], ...]:
+    """Returns the metadata with which a call over the unix socket is authorized, forwarded and audited as a user's.
+
+    Args:
+        name: of the user.
+        role: of the user.
+        stack_prefix: limits the roles deploy and read to some stacks.
+    """
+    user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix)
+    return ((ACT_AS_KEY, dict(user.to_metadata())[FORWARDED_CALLER_KEY]),)
+
+
 def caller_of(context: Any) -> Caller:
     """The caller of a gRPC call, from a `grpc.aio.ServicerContext`; the original one of a call that was forwarded.
 
     Raises:
         Unauthenticated: the connection shows nobody whom orch knows.
-        PermissionDenied: somebody who is no manager names another caller.
+        PermissionDenied: somebody who is not a manager forwards a call, or `act_as` is misused.
     """
     peer = _peer_of(context)
-    forwarded = [value for key, value in context.invocation_metadata() or () if key == FORWARDED_CALLER_KEY]
+    metadata = context.invocation_metadata() or ()
+    if users := [value for key, value in metadata if key == ACT_AS_KEY]:
+        peer = _lowered(users, peer)
+    forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
     if not forwarded:
         return peer
     if peer.kind is not CallerKind.MANAGER:
         raise PermissionDenied("cannot answer", f"only managers speak for others, and {peer} is none")
     return _named(forwarded, peer)
+
+
+def _lowered(values: list[bytes], peer: Caller) -> Caller:
+    what = "cannot act as another user"
+    if peer.kind is not CallerKind.LOCAL:
+        raise PermissionDenied(what, f"{peer} does not call over the manager's unix socket")
+    user = _named(values, peer)
+    if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
+        raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
+    return user
 
 
 def _peer_of(context: Any) -> Caller:

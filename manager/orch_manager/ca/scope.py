@@ -1,33 +1,82 @@
 """What a user may touch whose role `deploy` is limited to stacks with a prefix.
 
-Everything of a stack is named `<stack>_...`, so one rule does: an object may be made, changed or removed, and a command
-run in it, when its stack's name begins with the prefix, or, for an object of no stack, its own name does. What a
-service uses must be within the prefix as well (a secret of another stack would be read by mounting it), and it may not
-reach around its container's walls: no bind mounts, namespaces of the host, capabilities, devices or privileges.
+A request may name only objects that the user owns (see `ownership`). That includes what a service uses, because
+mounting a secret reveals it. A service may not leave its container either: no bind mounts, host namespaces,
+capabilities, devices or privileges. A method without a check here is denied.
+
+Each check looks a reference up exactly as its handler does. A handler that waits before its lookup uses `rechecked`.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeVar
 
+from orch_manager import tasks as states
 from orch_manager.allocator.planning import cluster_range_check
-from orch_manager.control.queries import kind_of, name_of, resolve
-from orch_manager.store.schema import StoreObject
+from orch_manager.ca.ownership import SHARED_NETWORK, is_shared, out_of_scope, owns, owns_name
+from orch_manager.control.log_targets import find_target
+from orch_manager.control.queries import kind_of, label_of, name_of, resolve
+from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
+from orch_manager.store.transaction import Transaction
 from orch_proto import control_pb2 as control
 from orch_proto.network_needs import DIRECT_DRIVERS
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task
-from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, StackSpec, VolumeSpec
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import (
+    ConfigSpec,
+    ContainerSpec,
+    NetworkSpec,
+    SecretSpec,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+    VolumeSpec,
+)
 from orch_proto.types_pb2 import MountType
 from orch_proto.volume_drivers import file_system_of
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import NotFound, PermissionDenied
 
-#: Networks of the cluster that anybody's services may be on.
-_SHARED_NETWORKS: Final = frozenset({"ingress"})
+_Result = TypeVar("_Result")
+_KINDS: Final[Mapping[type, Kind]] = {
+    ServiceSpec: Service,
+    NetworkSpec: Network,
+    SecretSpec: Secret,
+    ConfigSpec: Config,
+    VolumeSpec: Volume,
+}
+_CONFINED_MOUNTS: Final = (MountType.MOUNT_TYPE_VOLUME, MountType.MOUNT_TYPE_TMPFS, MountType.MOUNT_TYPE_IMAGE)
+#: The handlers of these methods answer with visible objects only (see `ownership`).
+_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/CallNodes")
+#: These methods concern no stack's objects.
+_UNSCOPED: Final = (
+    "Control/ClusterInfo",
+    "Control/SendToNode",
+    "CA/GetRootCertificate",
+    "CA/NodeCertificateStatus",
+    "CA/RootStatus",
+    "grpc.health.v1.Health/Check",
+    "grpc.health.v1.Health/List",
+    "grpc.health.v1.Health/Watch",
+)
+
+
+def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
+    """Returns a write that first repeats the current call's scope check in its own transaction.
+
+    While a write waits, a name can pass to another object, or turn into the prefix of another object's id.
+    """
+    call = current_call()
+
+    def checked(transaction: Transaction) -> _Result:
+        StackScope(transaction)(call.caller, call.method, request)
+        return write(transaction)
+
+    return checked if call.caller.stack_prefix else write
 
 
 class StackScope:
@@ -40,13 +89,16 @@ class StackScope:
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._checks: dict[str, Callable[[str, Any], None]] = {
+            **dict.fromkeys((*_FILTERED, *_UNSCOPED), lambda _prefix, _request: None),
             "Control/ApplyStack": self._apply,
+            "Control/PlanStack": self._apply,
             "Control/RemoveStack": lambda prefix, request: _require(prefix, f"stack {request.name}", request.name),
             "Control/Create": self._create,
             "Control/Update": self._update,
             "Control/Remove": self._remove,
             "Control/ScaleServices": self._scale,
-            "Control/CallNodes": self._call_nodes,
+            "Control/Logs": self._logs,
+            "Control/Exec": self._exec,
         }
 
     def __call__(self, caller: Caller, method: str, request: Any) -> None:
@@ -67,10 +119,10 @@ class StackScope:
         _require(prefix, f"stack {spec.name}", spec.name)
         named: tuple[Any, ...] = (*spec.networks, *spec.secrets, *spec.configs, *spec.volumes, *spec.services)
         for each in named:
-            _require(prefix, each.annotations.name, each.annotations.name)
-        for name in (*spec.external_secrets, *spec.external_configs, *spec.external_networks):
-            if name not in _SHARED_NETWORKS:
-                _require(prefix, f"{name}, which is not the stack's own", name)
+            self._definition(prefix, each)
+        self._require_names(prefix, Secret, spec.external_secrets)
+        self._require_names(prefix, Config, spec.external_configs)
+        self._require_names(prefix, Network, (each for each in spec.external_networks if not self._is_shared(each)))
         self._check_subnets(prefix, spec.networks)
         for volume in spec.volumes:
             _check_volume(prefix, volume)
@@ -80,7 +132,7 @@ class StackScope:
     def _create(self, prefix: str, request: control.CreateRequest) -> None:
         word = request.spec.WhichOneof("spec") or ""
         spec = getattr(request.spec, word)
-        _require(prefix, f"{word} {spec.annotations.name}", spec.annotations.name)
+        self._definition(prefix, spec)
         _check_volume(prefix, request.spec.volume)
         self._check_subnets(prefix, [request.spec.network])
         if isinstance(spec, ServiceSpec):
@@ -91,9 +143,10 @@ class StackScope:
         self._require_object(prefix, present)
         if word := request.spec.WhichOneof("spec"):
             # Other stacks find their external volumes, secrets and configs by name.
-            name = getattr(request.spec, word).annotations.name
-            if name and name != name_of(present):
-                _require(prefix, f"{word} {name}", name)
+            self._definition(prefix, getattr(request.spec, word), present_name=name_of(present))
+        if request.rollback and isinstance(present, Service):
+            # An admin may have deployed the previous version with rights that were since withdrawn.
+            self._service(prefix, present.previous_spec)
         _check_volume(prefix, request.spec.volume)
         self._check_subnets(prefix, [request.spec.network])
         if request.spec.WhichOneof("spec") == "service":
@@ -106,45 +159,69 @@ class StackScope:
         for each in request.scales:
             self._require_object(prefix, resolve(self._reader, Service, each.service))
 
-    @staticmethod
-    def _call_nodes(prefix: str, request: control.CallNodesRequest) -> None:
-        raise PermissionDenied(
-            f"cannot change images or volumes ({request.call.WhichOneof('call')})",
-            f"all stacks share them, and you are limited to stacks that begin with {prefix!r}",
-            "ask an admin",
-        )
+    def _logs(self, prefix: str, request: control.LogsRequest) -> None:
+        if request.stack:
+            self._require_object(prefix, resolve(self._reader, Stack, request.stack))
+        for target in request.targets:
+            self._target(prefix, target)
+
+    def _exec(self, prefix: str, request: control.ExecRequest) -> None:
+        if not request.HasField("start"):
+            return
+        # A command has all the rights of its task, which an admin may have deployed.
+        for task in filter(states.is_wanted, self._target(prefix, request.start.target)):
+            self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
 
     # ---- objects -------------------------------------------------------------------------------------
 
-    def _stack_name(self, item: StoreObject) -> str:
-        """Name of the object's stack; the object's own if it belongs to none."""
-        if isinstance(item, Stack):
-            return item.annotations.name
-        stack = self._reader.get(Stack, getattr(item, "stack_id", ""))
-        return stack.annotations.name if stack is not None else name_of(item)
+    def _target(self, prefix: str, target: str) -> list[Task]:
+        """Checks the service or task that a target names, and returns its tasks."""
+        service_id, tasks = find_target(self._reader, target)
+        if service_id:
+            self._require_object(prefix, resolve(self._reader, Service, service_id))
+        for task in tasks:
+            self._require_object(prefix, task)
+        return tasks
 
     def _require_object(self, prefix: str, item: StoreObject) -> None:
-        _require(prefix, name_of(item), self._stack_name(item))
+        if not owns(self._reader, prefix, item):
+            raise out_of_scope(prefix, name_of(item))
 
-    def require_task(self, task: Task) -> None:
-        """To be called before a command is run in a task, or anything else done to it that is no request by itself.
+    def _require_names(self, prefix: str, kind: Kind, names: Iterable[str]) -> None:
+        for name in names:
+            if not owns_name(self._reader, prefix, kind, name):
+                raise out_of_scope(prefix, f"{label_of(kind)} {name}")
 
-        Raises:
-            PermissionDenied: the caller is limited to other stacks.
-        """
-        prefix = current_call().caller.stack_prefix
-        if prefix:
-            self._require_object(prefix, task)
+    def _is_shared(self, network: str) -> bool:
+        return network == SHARED_NETWORK and all(map(is_shared, self._reader.find(Network, name=network)))
 
-    def _used(self, kind: Any, references: Iterable[str]) -> Iterable[tuple[str, str]]:
-        """What a service refers to, by id or name: its own name and its stack's."""
+    def _definition(self, prefix: str, spec: Any, *, present_name: str | None = None) -> None:
+        """Checks the name and labels that a specification gives to an object."""
+        kind, name = _KINDS.get(type(spec)), spec.annotations.name
+        if kind is None:
+            raise out_of_scope(prefix, "nodes or the cluster")
+        if name != present_name:
+            _require(prefix, f"{label_of(kind)} {name}", name)
+            self._require_names(prefix, kind, [name])
+        _check_labels(prefix, spec.annotations.labels)
+
+    def _references(self, prefix: str, kind: Kind, references: Iterable[str]) -> None:
+        """Checks what a service refers to by id, name or id prefix."""
         for reference in references:
             try:
                 item = resolve(self._reader, kind, reference)
             except NotFound:
-                yield reference, reference  # made by the same request, or refused later
-            else:
-                yield name_of(item), self._stack_name(item)
+                continue  # the same request defines it, or the handler refuses it
+            if not is_shared(item):
+                self._require_object(prefix, item)
+
+    def _volume_source(self, prefix: str, source: str) -> None:
+        """Checks the volume of a mount. A placeholder can expand to anything, so every possible volume counts."""
+        start, placeholder, _ = source.partition("{{")
+        names = [source]
+        if placeholder:
+            names += [name for name in map(name_of, self._reader.all(Volume)) if name.startswith(start)]
+        self._require_names(prefix, Volume, names)
 
     def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
         """Refuses new subnets that would cut off other stacks from addresses outside the cluster."""
@@ -166,23 +243,24 @@ class StackScope:
                 )
 
     def _service(self, prefix: str, spec: ServiceSpec) -> None:
-        container = spec.task.container
-        used = (
-            *self._used(Secret, (each.secret_id or each.secret_name for each in container.secrets)),
-            *self._used(Config, (each.config_id or each.config_name for each in container.configs)),
-            *self._used(Network, (each.target for each in spec.task.networks)),
-        )
-        for name, owner in used:
-            if name not in _SHARED_NETWORKS:
-                _require(prefix, name, owner)
+        self._require_names(prefix, Service, (each.service for each in spec.depends_on))
+        self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
+
+    def _task(self, prefix: str, spec: TaskSpec, failure: str) -> None:
+        container = spec.container
+        self._references(prefix, Secret, (each.secret_id or each.secret_name for each in container.secrets))
+        self._references(prefix, Config, (each.config_id or each.config_name for each in container.configs))
+        self._references(prefix, Network, (each.target for each in spec.networks))
+        _check_labels(prefix, container.labels)
         for mount in container.mounts:
+            _check_labels(prefix, mount.volume.labels)
             if mount.type == MountType.MOUNT_TYPE_VOLUME and mount.source:
-                _require(prefix, f"volume {mount.source}", mount.source)
+                self._volume_source(prefix, mount.source)
         for what in _powers(container):
             raise PermissionDenied(
-                f"cannot deploy service {spec.annotations.name}",
+                failure,
                 f"it wants {what}, and you are limited to stacks that begin with {prefix!r}",
-                "ask an admin to deploy it, or leave that out",
+                "ask an admin to do it, or leave that out",
             )
 
 
@@ -190,6 +268,12 @@ def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
     """Returns the network name and subnet for each chosen subnet that all routers make unreachable."""
     routed = (each for each in networks if each.driver not in DIRECT_DRIVERS)
     return {(each.annotations.name, pool.subnet) for each in routed for pool in each.ipam.pools if pool.subnet}
+
+
+def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:
+    """Refuses the label of another stack, which filters, short service names and metrics rely on."""
+    if NAMESPACE_LABEL in labels:
+        _require(prefix, f"stack {labels[NAMESPACE_LABEL]} (label {NAMESPACE_LABEL})", labels[NAMESPACE_LABEL])
 
 
 def _check_volume(prefix: str, spec: VolumeSpec) -> None:
@@ -204,14 +288,18 @@ def _check_volume(prefix: str, spec: VolumeSpec) -> None:
 
 def _powers(container: ContainerSpec) -> Iterable[str]:
     """What would let a service touch more than its own stack."""
-    if any(mount.type == MountType.MOUNT_TYPE_BIND for mount in container.mounts):
+    if any(mount.type not in _CONFINED_MOUNTS for mount in container.mounts):
         yield "a bind mount of the node's files"
     for file_system in filter(None, map(file_system_of, container.mounts)):
         if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks
             yield f"a volume of type {file_system.type}"
     if container.cap_add:
         yield "additional capabilities"
-    if container.devices:
+    if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
+        yield "a privileged hook"
+    if container.oom_score_adj < 0:
+        yield "a negative oom_score_adj"
+    if container.devices or container.device_cgroup_rules:
         yield "devices of the node"
     for field, value in container.privileges.ListFields():
         # A setuid program gains nothing that `user: root` would not give.
@@ -224,8 +312,4 @@ def _powers(container: ContainerSpec) -> Iterable[str]:
 
 def _require(prefix: str, what: str, name: str) -> None:
     if not name.startswith(prefix):
-        raise PermissionDenied(
-            f"cannot touch {what}",
-            f"you may deploy stacks whose names begin with {prefix!r} only",
-            "use such a name, or ask an admin for a certificate without the limit",
-        )
+        raise out_of_scope(prefix, what)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from orch_manager import tasks as states
-from orch_manager.control.queries import labels_of, name_of, predicate
+from orch_manager.ca.ownership import visible_matches
+from orch_manager.control.queries import labels_of, name_of
 from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import SCHEMA
@@ -58,7 +59,7 @@ async def cluster_events(store: Store, request: EventsRequest) -> AsyncIterator[
         raise InvalidArgument(
             "cannot show past events", "this version keeps none", "ask without since, or read the log"
         )
-    matches = predicate(store, request.filters)
+    matches = visible_matches(store, request.filters)
     with store.watch() as watch:
         async for event in watch:
             if isinstance(event, Resync):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from orch_manager.control.queries import kind_of, predicate, public
+from orch_manager.ca.ownership import visible_matches
+from orch_manager.control.queries import kind_of, public
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_proto import defaults
@@ -24,7 +25,7 @@ def list_objects(store: Store, request: ListRequest) -> ListResponse:
         InvalidArgument: a filter or the page token is not valid.
         ResourceExhausted: the list needs several messages, and the caller did not ask for pages.
     """
-    matches = predicate(store, request.filters)
+    matches = visible_matches(store, request.filters)
     after = _parse_token(request.page_token)
     items: list[Any] = [item for item in store.all(kind_of(request.kind)) if matches(item) and _position(item) > after]
     items.sort(key=_position)

@@ -10,6 +10,7 @@ from orch_manager import tasks as states
 from orch_manager.allocator.addresses import NoAddress
 from orch_manager.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.ca.removed import remember_removed
+from orch_manager.ca.scope import rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.hostnames import check_hostname
@@ -195,7 +196,7 @@ class Objects:
             return self._write_update(transaction, request, item, spec=spec, what=what), warnings
 
         with told_as(what):
-            written, warnings = await self._store.update(write, reason=f"update {label_of(kind)}")
+            written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
         _log.info("updated", kind=label_of(kind), name=name_of(present), id=present.id)
         updated = self._as_it_is(written)
         if isinstance(present, Node) and isinstance(updated, Node):
@@ -322,7 +323,7 @@ class Objects:
             return scaled
 
         with told_as(what):
-            ids = await self._store.update(write, reason="scale")
+            ids = await self._store.update(rechecked(request, write), reason="scale")
         for wish in request.scales:
             _log.info("service scaled", service=wish.service, replicas=wish.replicas)
         return [service for each in ids if (service := self._store.get(Service, each)) is not None]
@@ -361,7 +362,7 @@ class Objects:
         with told_as(what):
             if node is not None:
                 await self._nodes.leave_managers(self._store, node, what, force=request.force)
-            object_id, name = await self._store.update(write, reason=f"remove {label_of(kind)}")
+            object_id, name = await self._store.update(rechecked(request, write), reason=f"remove {label_of(kind)}")
         _log.info("removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
 

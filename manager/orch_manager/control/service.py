@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any, Final
 
+from orch_manager.ca.ownership import hide_other_stacks, require_visible
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
@@ -105,6 +106,7 @@ class ControlService(ControlServicer):
         """One object."""
         await self._barrier(stale=request.stale or is_stale(context))
         item = resolve(self._store, kind_of(request.kind), request.reference)
+        require_visible(self._store, item)
         return control.GetResponse(object=public(item))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
@@ -183,6 +185,8 @@ class ControlService(ControlServicer):
                     await self._store.update(
                         partial(drop_claims, volume=volume, node_ids=batch), reason="remove volume"
                     )
+        for answer in answers:
+            hide_other_stacks(self._store, answer.result)
         return control.CallNodesResponse(answers=answers)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from orch_manager import tasks as states
-from orch_manager.ca.scope import StackScope
 from orch_manager.control.log_targets import LogTargets, find_target
 from orch_manager.control.queries import name_of, resolve
 from orch_manager.registry_logins import login_for
@@ -18,8 +17,8 @@ from orch_manager.relay.errands import Errands
 from orch_manager.relay.merge import LineMerger
 from orch_manager.store.store import Store
 from orch_manager.streaming import END_OF_STREAM
-from orch_proto.control_pb2 import ExecRequest, LogsRequest, SendToNodeRequest
-from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayInput, RelayOutput
+from orch_proto.control_pb2 import LogsRequest
+from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
@@ -39,13 +38,11 @@ class Streams:
         store: to find tasks.
         broker: to reach nodes.
         errands: takes down what nodes are told to do.
-        scope: what users may touch who are limited to some stacks.
         node_id: this manager's own node.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, errands: Errands, scope: StackScope, node_id: str) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, errands: Errands, node_id: str) -> None:
         self._store = store
-        self._scope = scope
         self._broker = broker
         self._errands = errands
         self._node_id = node_id
@@ -159,12 +156,9 @@ class Streams:
         kind = first.start.task_call.WhichOneof("call")
         task = self._running_task(first.start.target, alone=kind in ("pause", "copy_in"))
         current_call().about(f"task {name_of(task)} {task.id}")
-        self._scope.require_task(task)
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call
-            if "task_id" not in getattr(call, kind).DESCRIPTOR.fields_by_name:
-                raise InvalidArgument(f"cannot do '{kind}'", "it is no call about one task", "use SendToNode")
         getattr(call, kind or "exec").task_id = task.id
         async for output in self._pipe(context, task.node_id, call):
             yield output
@@ -220,15 +214,9 @@ class Streams:
     @staticmethod
     async def _feed(context: _Context, relay: Relay) -> None:
         """Passes the caller's frames on; ends the relay with an error when one is not allowed."""
-        while True:
-            message: ExecRequest | SendToNodeRequest = await context.read()
-            if message is END_OF_STREAM:
-                return
-            if message.WhichOneof("message") != "input":
-                continue
-            frame: RelayInput = message.input
-            try:
-                await relay.send(frame)
-            except OrchError as error:
-                await relay.ended(CallError(code=error.code.name, message=error.to_details()))
-                return
+        try:
+            while (message := await context.read()) is not END_OF_STREAM:
+                if message.HasField("input"):
+                    await relay.send(message.input)
+        except OrchError as error:
+            await relay.ended(CallError(code=error.code.name, message=error.to_details()))

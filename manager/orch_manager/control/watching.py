@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
+from orch_manager.ca.ownership import visible_matches
 from orch_manager.control.listing import view_of
-from orch_manager.control.queries import kind_of, predicate
+from orch_manager.control.queries import kind_of
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
@@ -29,7 +30,7 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
         Unavailable: the caller reads too slowly, or the manager stops.
     """
     kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or KINDS
-    matches = predicate(store, request.filters)
+    matches = visible_matches(store, request.filters)
 
     def view(reader: Reader) -> list[StoreObject]:
         return [item for kind in kinds for item in reader.all(kind) if matches(item)]

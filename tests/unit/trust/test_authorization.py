@@ -44,12 +44,13 @@ class Bench:
             Callers.WORKER: self.cluster.worker("worker1"),
             Callers.READ: self.cluster.user("rita", CertificateRole.USER_READ),
             Callers.DEPLOY: self.cluster.user("dave", CertificateRole.USER_DEPLOY),
+            Callers.LIMITED: self.cluster.user("lim", CertificateRole.USER_DEPLOY, stack_prefix="shop"),
             Callers.ADMIN: self.cluster.user("anna", CertificateRole.USER_ADMIN),
         }
 
     def _scope(self, caller: Caller, method: str, request: Any) -> None:
         self.scoped.append((method, caller.stack_prefix))
-        if method == "Control/RemoveStack" and not request.name.startswith(caller.stack_prefix):
+        if method == "Control/RemoveStack" and request.name and not request.name.startswith(caller.stack_prefix):
             raise PermissionDenied("cannot remove it", "it is out of scope")
 
     def policy(self) -> Policy:
@@ -277,8 +278,8 @@ def test_a_caller_that_is_named_wrongly_is_nobody(tmp_path: Path, metadata: Any)
 # ---- limits and the audit log ----------------------------------------------------------------------
 
 
-def test_a_limited_deployer_is_asked_about_for_every_write(tmp_path: Path) -> None:
-    """Writes of a user with a stack prefix are checked against it, reads are not."""
+def test_a_limited_deployer_is_asked_about_for_every_call(tmp_path: Path) -> None:
+    """Reads and writes of a user with a stack prefix are checked against it."""
 
     async def story(bench: Bench) -> None:
         limited = bench.cluster.user("lim", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
@@ -286,7 +287,7 @@ def test_a_limited_deployer_is_asked_about_for_every_write(tmp_path: Path) -> No
         assert await bench.tried(limited, path, control.RemoveStackRequest(name="shop-web")) == "OK"
         assert await bench.tried(limited, path, control.RemoveStackRequest(name="blog")) == "PERMISSION_DENIED"
         assert await bench.tried(limited, "/orch.v1.Control/List") == "OK"
-        assert bench.scoped == [("Control/RemoveStack", "shop-")] * 2
+        assert bench.scoped == [("Control/RemoveStack", "shop-")] * 2 + [("Control/List", "shop-")]
 
     with_bench(tmp_path, story)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 from collections.abc import Callable
 from contextlib import nullcontext
 
@@ -12,10 +11,9 @@ from orch_manager.ca.scope import StackScope
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import Overlay
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack, Task
+from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MountType, ObjectKind
-from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import PermissionDenied
 
@@ -78,7 +76,9 @@ def test_its_own_stack_may_be_deployed_changed_and_removed(scope: StackScope) ->
         ("ScaleServices", control.ScaleServicesRequest(scales=[control.ServiceScale(service="blog_web")])),
         ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="blog_key")),
         ("Update", control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, id="blog-web-id")),
-        ("CallNodes", control.CallNodesRequest()),
+        ("PlanStack", apply_request("blog")),
+        ("Logs", control.LogsRequest(stack="blog")),
+        ("Logs", control.LogsRequest(targets=["shop_web", "blog-w"])),
         ("UnlockKey", control.UnlockKeyRequest()),
     ],
 )
@@ -91,11 +91,11 @@ def test_what_is_not_its_own_is_refused(scope: StackScope, method: str, request_
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (lambda spec: spec.task.container.secrets.add(secret_id="blog-key-id"), "cannot touch blog_key"),
-        (lambda spec: spec.task.networks.add(target="blog_net"), "cannot touch blog_net"),
+        (lambda spec: spec.task.container.secrets.add(secret_id="blog-key-id"), "cannot access blog_key"),
+        (lambda spec: spec.task.networks.add(target="blog_net"), "cannot access blog_net"),
         (
             lambda spec: spec.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source="blog_data"),
-            "cannot touch volume blog_data",
+            "cannot access volume blog_data",
         ),
         (
             lambda spec: spec.task.container.mounts.add(type=MountType.MOUNT_TYPE_BIND, source="/"),
@@ -122,20 +122,10 @@ def test_a_service_may_not_reach_beyond_its_stack(
 
 
 def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
-    """Exec into a task of another stack is refused; those without a limit are not asked."""
-    tasks = {
-        name: Task(id=f"{name}-task", service_name=f"{name}_web", stack_id=f"{name}-id") for name in ("shop", "blog")
-    }
-
-    def story() -> None:
-        calling_as(LIMITED)
-        scope.require_task(tasks["shop"])
-        with pytest.raises(PermissionDenied, match="begin with 'shop' only"):
-            scope.require_task(tasks["blog"])
-        calling_as(Caller(CallerKind.USER, "anna", "cluster1", UserRole.ADMIN))
-        scope.require_task(tasks["blog"])
-
-    contextvars.copy_context().run(story)
+    """Exec into another stack is denied."""
+    scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))
+    with pytest.raises(PermissionDenied, match="begin with 'shop' only"):
+        scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="blog_web")))
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from orch_manager.ca.scope import rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.stacks.deploy import Deployer, Deployment
@@ -73,7 +74,7 @@ class Stacks:
             return deployment
 
         with told_as(what):
-            deployment = await self._store.update(write, reason=f"deploy {request.spec.name}")
+            deployment = await self._store.update(rechecked(request, write), reason=f"deploy {request.spec.name}")
         if deployment.changed:
             _log.info("stack deployed", stack=request.spec.name, version=deployment.version, author=request.author)
         return ApplyStackResponse(
