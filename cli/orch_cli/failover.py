@@ -30,7 +30,7 @@ _MISSES_SUSPECT: Final = 2
 #: After this many, every call ends.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
-_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus"})
+_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus", "AuditLog"})
 _NO_ANSWER: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _TODO: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
 

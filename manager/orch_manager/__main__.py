@@ -93,6 +93,7 @@ async def _run(arguments: argparse.Namespace) -> None:
     )
     options = Options(
         run_dir=arguments.run_dir,
+        audit_dir=arguments.state_dir / "audit",
         node_id=arguments.node_id,
         version=VERSION,
         metrics_address=arguments.metrics_address,

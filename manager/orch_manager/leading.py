@@ -1,4 +1,4 @@
-"""What only the leader runs: control loops, the dispatcher's hub, the audit of transitions. Begins and ends as one."""
+"""What only the leader runs: control loops, the dispatcher's hub, the log of transitions. Begins and ends as one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from orch_manager import audit
+from orch_manager import transitions
 from orch_manager.allocator.loop import Allocator
 from orch_manager.ca.keeper import CertificateKeeper
 from orch_manager.clock import Clock, IdSource
@@ -123,7 +123,7 @@ class Leading:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._hub.run(), name="dispatcher")
                 group.create_task(driver.run(), name="control-loops")
-                group.create_task(audit.run(self._store), name="audit")
+                group.create_task(transitions.run(self._store), name="transitions")
                 for name, duty in self._duties.items():
                     group.create_task(duty(), name=name)
         except* (NotLeader, EngineStopped):

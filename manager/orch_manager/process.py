@@ -11,6 +11,9 @@ from typing import Final
 
 import grpc.aio
 
+from orch_manager.audit.files import AuditFiles
+from orch_manager.audit.log import AuditLog
+from orch_manager.audit.reader import AuditReader
 from orch_manager.ca.removed import DemotedManagers, RemovedNodes
 from orch_manager.ca.scope import StackScope
 from orch_manager.ca.service import CAService
@@ -60,6 +63,7 @@ from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc import logs
 from orch_rpc.addresses import Address
+from orch_rpc.audit import recording_to
 from orch_rpc.authorization import Authorization, Policy, current_call
 from orch_rpc.identity import IdentitySource
 from orch_rpc.tls import ManagerChannels
@@ -76,6 +80,7 @@ class Options:
 
     Attributes:
         run_dir: where its socket stands.
+        audit_dir: where it keeps its audit log.
         node_id: the node it runs on.
         version: of this software.
         metrics_address: where /metrics is served; empty: nowhere.
@@ -89,6 +94,7 @@ class Options:
     """
 
     run_dir: Path
+    audit_dir: Path
     node_id: str
     version: str
     metrics_address: str = ""
@@ -130,6 +136,9 @@ class Manager:
             self.store, self.hub, self.metrics, clock=self._clock, ids=self._ids, duties={"managers": keeper.run}
         )
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
+        peers = Peers(self._channels.get) if self._channels is not None else None
+        audit_files = AuditFiles(options.audit_dir)
+        self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         calls = NodeCalls(self.hub)
         broker = RelayBroker(self.hub)
         errands = Errands()
@@ -149,8 +158,9 @@ class Manager:
                 clock=self._clock,
                 node_id=options.node_id,
                 version=options.version,
-                peers=Peers(self._channels.get) if self._channels is not None else None,
+                peers=peers,
             ),
+            audit=AuditReader(self.store, audit_files, options.node_id, peers),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
         self._dispatcher = DispatcherService(self.hub, self.leader, version=options.version)
@@ -177,7 +187,8 @@ class Manager:
             )
             if self._options.founding is not None:
                 await write_founding_objects(self.store, self._options.founding)
-            await self._serve(stop)
+            with recording_to(self._audit.record):
+                await self._serve(stop)
         finally:
             await self.store.stop()
 
@@ -234,6 +245,7 @@ class Manager:
         others = [
             asyncio.create_task(self._keep_sealed(), name="autolock"),
             asyncio.create_task(self._health.follow(), name="health"),
+            asyncio.create_task(self._audit.run(), name="audit"),
         ]
         try:
             await self._settle()

@@ -90,6 +90,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.EventsRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.ClusterEvent.FromString,
                 _registered_method=True)
+        self.AuditLog = channel.unary_unary(
+                '/orch.v1.Control/AuditLog',
+                request_serializer=orch__proto_dot_control__pb2.AuditLogRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.AuditLogResponse.FromString,
+                _registered_method=True)
         self.ClusterInfo = channel.unary_unary(
                 '/orch.v1.Control/ClusterInfo',
                 request_serializer=orch__proto_dot_control__pb2.ClusterInfoRequest.SerializeToString,
@@ -199,6 +204,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AuditLog(self, request, context):
+        """One page of the audit records of all managers, oldest first. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ClusterInfo(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -303,6 +315,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Events,
                     request_deserializer=orch__proto_dot_control__pb2.EventsRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.ClusterEvent.SerializeToString,
+            ),
+            'AuditLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.AuditLog,
+                    request_deserializer=orch__proto_dot_control__pb2.AuditLogRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.AuditLogResponse.SerializeToString,
             ),
             'ClusterInfo': grpc.unary_unary_rpc_method_handler(
                     servicer.ClusterInfo,
@@ -637,6 +654,33 @@ class Control:
             '/orch.v1.Control/Events',
             orch__proto_dot_control__pb2.EventsRequest.SerializeToString,
             orch__proto_dot_control__pb2.ClusterEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AuditLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/AuditLog',
+            orch__proto_dot_control__pb2.AuditLogRequest.SerializeToString,
+            orch__proto_dot_control__pb2.AuditLogResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,6 +48,8 @@ class ControlStub:
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Objects as they are now, a marker, then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
+    AuditLog: _grpc.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]
+    """One page of the audit records of all managers, oldest first. Needs no quorum."""
     ClusterInfo: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]
     """The whole state at one moment, in parts of at most 1 MiB: keys and secrets are in it."""
@@ -78,6 +80,8 @@ class ControlAsyncStub(ControlStub):
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Objects as they are now, a marker, then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
+    AuditLog: _aio.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]  # type: ignore[assignment]
+    """One page of the audit records of all managers, oldest first. Needs no quorum."""
     ClusterInfo: _aio.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]  # type: ignore[assignment]
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]  # type: ignore[assignment]
     """The whole state at one moment, in parts of at most 1 MiB: keys and secrets are in it."""
@@ -171,6 +175,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.EventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ClusterEvent], _abc.AsyncIterator[_control_pb2.ClusterEvent]]: ...
+
+    @_abc_1.abstractmethod
+    def AuditLog(
+        self,
+        request: _control_pb2.AuditLogRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.AuditLogResponse, _abc.Awaitable[_control_pb2.AuditLogResponse]]:
+        """One page of the audit records of all managers, oldest first. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def ClusterInfo(

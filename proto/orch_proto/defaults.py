@@ -47,6 +47,15 @@ def _text(group: str, name: str, value: str, reason: str) -> str:
     return value
 
 
+# ---- audit log and quotas --------------------------------------------------------------------------
+_G = "Audit log and quotas"
+AUDIT_FILE_BYTES: Final = _integer(_G, "size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
+AUDIT_FILES: Final = _integer(_G, "audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
+AUDIT_TEXT_CHARACTERS: Final = _integer(_G, "length of an audit field", 400, "count", "limit", "callers choose names")
+AUDIT_PAGE_RECORDS: Final = _integer(_G, "audit records per response", 500, "count", "limit", "fits in a message")
+AUDIT_DENIALS: Final = _integer(_G, "denials per window", 60, "count", "limit", "per caller and method; then counted")
+AUDIT_WINDOW_MS: Final = _integer(_G, "window for denials", 60_000, "ms", "default", "one summary a minute in a flood")
+
 # ---- services --------------------------------------------------------------------------------------
 _G = "Services"
 REPLICAS: Final = _integer(_G, "replicas", 1, "count", "default", "Swarm's; Compose may leave replicas out")

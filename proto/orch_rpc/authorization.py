@@ -12,16 +12,17 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
 
-from orch_rpc import logs
+from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, Callers, Rule, set_of, who_may
-from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, caller_of
-from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable
+from orch_rpc.audit import AuditEntry, entry_for, record
+from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, caller_of, peer_of
+from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
 from orch_rpc.identity import REJOIN
 from orch_rpc.servers import with_behaviour
 
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:
     _Interceptor = grpc.aio.ServerInterceptor
-
-_log = logs.get("audit")
 
 
 @dataclass(slots=True)
@@ -86,42 +85,6 @@ def calling_as(caller: Caller, method: str = "") -> None:
     _current.set(Call(method, caller))
 
 
-@dataclass(frozen=True, slots=True)
-class AuditEntry:
-    """What an audit line tells.
-
-    Attributes:
-        method: "Control/ApplyStack".
-        caller: on whose behalf.
-        subject: what it was about.
-        outcome: name of a status code.
-        reason: why it was refused or failed.
-        duration_s: how long it took.
-    """
-
-    method: str
-    caller: Caller
-    subject: str
-    outcome: str
-    reason: str = ""
-    duration_s: float = 0.0
-
-
-def write_audit_line(entry: AuditEntry) -> None:
-    """One line in the log, of the component "audit"."""
-    write = _log.info if entry.outcome == "OK" else _log.warning
-    write(
-        "call",
-        caller=entry.caller,
-        method=entry.method,
-        object=entry.subject,
-        outcome=entry.outcome,
-        reason=entry.reason,
-        via=entry.caller.forwarded_by,
-        duration_ms=round(entry.duration_s * 1000),
-    )
-
-
 def _no_node(_node_id: str) -> bool:
     """For servers that know no nodes."""
     return False
@@ -151,7 +114,7 @@ class Policy:
     is_removed: Callable[[str], bool] = _no_node
     is_demoted: Callable[[str], bool] = _no_node
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
-    audit: Callable[[AuditEntry], None] = write_audit_line
+    audit: Callable[[AuditEntry], None] = record
     clock_unix_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
 
 
@@ -259,6 +222,7 @@ class _Guard:
         self._one_request = one_request
         self._many_requests = many_requests
         self._writes = writes
+        self._has_started = False
         self._began_s = time.monotonic()
         self._denial: OrchError | None = None
 
@@ -283,6 +247,8 @@ class _Guard:
                     break
                 if call.caller.kind is CallerKind.USER:
                     self._check_caller(call.caller)  # a stream must not outlive the certificate
+                if isinstance(answer, RelayOutput):
+                    self._observe(call, answer)
                 yield answer
             self._raise_denial()
         except BaseException as error:
@@ -319,6 +285,7 @@ class _Guard:
         subject = self._rule.tell(request) if self._one_request else ""
         caller = ANONYMOUS
         try:
+            caller = peer_of(context)  # named in the audit log if it tries to impersonate someone
             caller = caller_of(context)
             self._check_caller(caller)
             self._check_method(caller, request)
@@ -372,15 +339,17 @@ class _Guard:
         if caller.stack_prefix:
             self._policy.check_scope(caller, self._method, request)
 
+    def _observe(self, call: Call, output: RelayOutput) -> None:
+        """Records a relayed call when it starts, since it may last for hours, and when the node reports its outcome."""
+        kind = output.WhichOneof("output")
+        if kind in ("result", "error"):
+            self._audit(call, from_call_error(output.error.code, output.error.message) if kind == "error" else None)
+            self._writes = False  # the client may now hang up, which is not a cancellation
+        elif self._writes and not self._has_started:
+            self._has_started = True
+            self._policy.audit(AuditEntry(call.method, call.caller, call.subject, "STARTED"))
+
     def _audit(self, call: Call, error: BaseException | None = None) -> None:
-        if not self._writes:
-            return
-        outcome, reason = "OK", ""
-        if isinstance(error, OrchError):
-            outcome, reason = error.code.name, error.why
-        elif isinstance(error, (asyncio.CancelledError, GeneratorExit)):
-            outcome = "CANCELLED"
-        elif error is not None:
-            outcome, reason = "INTERNAL", type(error).__name__
-        duration_s = time.monotonic() - self._began_s
-        self._policy.audit(AuditEntry(call.method, call.caller, call.subject, outcome, reason, duration_s))
+        entry = entry_for(call.method, call.caller, call.subject, error)
+        if self._writes or entry.denied:
+            self._policy.audit(replace(entry, duration_s=time.monotonic() - self._began_s))

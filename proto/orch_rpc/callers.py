@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
 from typing import Any, Final
+from urllib.parse import unquote
 
 from orch_rpc.certificates import CertificateRole, facts
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
@@ -60,6 +61,7 @@ class Caller:
         stack_prefix: of a user whose role is limited to stacks whose names begin so; empty: not limited.
         not_after_unix_ms: when the certificate ends; 0 without one.
         forwarded_by: id of the manager that passed the call on; empty when it came directly.
+        address: where the original caller connected from: "10.0.0.7:41234", or "unix" for the local socket.
     """
 
     kind: CallerKind
@@ -69,6 +71,7 @@ class Caller:
     stack_prefix: str = ""
     not_after_unix_ms: int = 0
     forwarded_by: str = ""
+    address: str = field(default="", compare=False)
 
     def __str__(self) -> str:
         if self.user_role is not None:
@@ -90,6 +93,7 @@ class Caller:
             "role": self.user_role or "",
             "prefix": self.stack_prefix,
             "not_after": self.not_after_unix_ms,
+            "address": self.address,
         }
         return ((FORWARDED_CALLER_KEY, json.dumps(values).encode()),)
 
@@ -117,7 +121,7 @@ def caller_of(context: Any) -> Caller:
         Unauthenticated: the connection shows nobody whom orch knows.
         PermissionDenied: somebody who is not a manager forwards a call, or `act_as` is misused.
     """
-    peer = _peer_of(context)
+    peer = peer_of(context)
     metadata = context.invocation_metadata() or ()
     if users := [value for key, value in metadata if key == ACT_AS_KEY]:
         peer = _lowered(users, peer)
@@ -136,10 +140,20 @@ def _lowered(values: list[bytes], peer: Caller) -> Caller:
     user = _named(values, peer)
     if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
         raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
-    return user
+    return replace(user, address=peer.address)
 
 
-def _peer_of(context: Any) -> Caller:
+def peer_of(context: Any) -> Caller:
+    """Returns who is at the other end of the connection, ignoring any forwarded caller.
+
+    Raises:
+        Unauthenticated: the connection has no valid identity.
+    """
+    scheme, _, address = context.peer().partition(":")
+    return replace(_identity_of(context), address=scheme if scheme == "unix" else unquote(address))
+
+
+def _identity_of(context: Any) -> Caller:
     what = "cannot answer"
     if context.peer().startswith("unix:"):
         return LOCAL
@@ -189,6 +203,7 @@ def _named(values: list[bytes], manager: Caller) -> Caller:
             user_role=UserRole(role) if role else None,
             stack_prefix=str(read["prefix"]),
             not_after_unix_ms=int(read["not_after"]),
+            address=str(read.get("address", "")),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise refused from error

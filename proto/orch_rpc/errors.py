@@ -7,6 +7,7 @@ OrchError                  base: what failed, why, what to do next
 ├── PermissionDenied       PERMISSION_DENIED    the caller may not do this
 ├── Unauthenticated        UNAUTHENTICATED      the caller is not known
 ├── FailedPrecondition     FAILED_PRECONDITION  the state of the cluster forbids it; nothing was changed
+│   └── PolicyRefusal                           a node policy or a quota forbids it; audited as a denial
 ├── OutOfDate              ABORTED              the object changed since it was read: read it again, then repeat
 ├── ResourceExhausted      RESOURCE_EXHAUSTED   a limit was reached
 ├── OutcomeUnknown         DEADLINE_EXCEEDED    the write may or may not have happened: read before repeating it
@@ -84,6 +85,10 @@ class FailedPrecondition(OrchError):
     """Raised when the state of the cluster forbids the call; nothing was changed."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
+
+
+class PolicyRefusal(FailedPrecondition):
+    """Raised when a node policy or a quota forbids the call. The audit log records it as denied."""
 
 
 class OutOfDate(OrchError):

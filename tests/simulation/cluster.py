@@ -73,7 +73,8 @@ class SimulatedCluster:
     async def start(self) -> None:
         """Starts, or starts again, the manager over the log that there is; agents attach by themselves."""
         loop = asyncio.get_running_loop()
-        options = Options(run_dir=Path("/nonexistent"), node_id="node0", version="simulation")
+        nowhere = Path("/nonexistent")
+        options = Options(run_dir=nowhere, audit_dir=nowhere / "audit", node_id="node0", version="simulation")
         self.engine: MemoryEngine | None = None
 
         def make_engine(machine: StateMachine, _observer: Observer) -> Engine:

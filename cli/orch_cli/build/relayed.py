@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 TIMEOUT_S = 3600.0 * 4  # a build may take long; it never takes for ever
+_OUTCOME_WAIT_S = 2.0
 
 
 async def build_through_manager(stub: ControlAsyncStub, wished: Build, node: str, progress: Progress | None) -> str:
@@ -47,6 +48,8 @@ async def build_through_manager(stub: ControlAsyncStub, wished: Build, node: str
             with contextlib.suppress(CliError):
                 await talking
             await passing
+        # Hanging up before the node has ended the call would record the build as cancelled.
+        await asyncio.wait((passing,), timeout=_OUTCOME_WAIT_S)
         return await talking
     finally:
         passing.cancel()

@@ -9,7 +9,7 @@ import time
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final
 
-from orch_cli.errors import EXIT_OK, CliError
+from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.verbs import Verb
 from orch_proto.version import VERSION
@@ -51,6 +51,8 @@ def _print_versions(arguments: argparse.Namespace, server: str) -> int:
 
 
 def _configure_events(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--audit", action="store_true", help="show the audit log of all managers (admins only)")
+    parser.add_argument("--no-follow", action="store_true", help="with --audit: exit after the stored records")
     parser.add_argument("--since", default="", metavar="TIME", help="events since: 2026-01-31T12:00:00Z, or 10m")
     parser.add_argument("-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show what matches")
     parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
@@ -64,8 +66,14 @@ async def _run_events(arguments: argparse.Namespace) -> int:
     from orch_cli.output.units import format_time
     from orch_proto.control_pb2 import EventsRequest
 
-    filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
+    if arguments.audit:
+        from orch_cli.commands.audit import show_audit_log
+
+        return await show_audit_log(arguments, since)
+    if arguments.no_follow:
+        raise UsageError("cannot show events", "--no-follow applies only to the audit log", "add --audit")
+    filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     async with control(arguments.host) as stub:
         from orch_cli.reconnect import resuming
 

@@ -7,7 +7,7 @@ from orch_proto import privileges
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.volume_drivers import file_system_of
-from orch_rpc.errors import FailedPrecondition
+from orch_rpc.errors import PolicyRefusal
 
 
 def check_policies(reader: Reader, spec: ServiceSpec, what: str) -> None:
@@ -19,7 +19,7 @@ def check_policies(reader: Reader, spec: ServiceSpec, what: str) -> None:
         what: what cannot be done, for the message.
 
     Raises:
-        FailedPrecondition: naming the word that the policies lack.
+        PolicyRefusal: naming the word that the policies lack.
     """
     asked = privileges.wanted(spec.task.container)
     policies = [node.description.policies for node in reader.all(Node)]
@@ -32,7 +32,7 @@ def check_policies(reader: Reader, spec: ServiceSpec, what: str) -> None:
             for mount in spec.task.container.mounts
             if (file_system := file_system_of(mount)) and set(privileges.needed_to_mount(file_system)) & set(words)
         )
-        raise FailedPrecondition(
+        raise PolicyRefusal(
             what,
             f"service {spec.annotations.name} asks for {', '.join(words)}{causes}, which the policy of no node allows",
             f"start orchd with {' '.join(f'--allow {word}' for word in words)} on nodes that shall run it, "

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any, Final
 
+from orch_manager.audit.reader import AuditReader
 from orch_manager.ca.ownership import hide_other_stacks, require_visible
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
@@ -47,6 +48,7 @@ class ControlService(ControlServicer):
         streams: logs, exec, image data.
         calls: questions to nodes.
         cluster: the cluster itself.
+        audit: reads the audit log.
     """
 
     def __init__(
@@ -58,6 +60,7 @@ class ControlService(ControlServicer):
         streams: Streams,
         calls: NodeCalls,
         cluster: ClusterApi,
+        audit: AuditReader,
     ) -> None:
         self._store = store
         self._stacks = stacks
@@ -65,6 +68,7 @@ class ControlService(ControlServicer):
         self._streams = streams
         self._calls = calls
         self._cluster = cluster
+        self._audit = audit
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes the reads that follow linearizable, unless the caller does not want that."""
@@ -158,6 +162,11 @@ class ControlService(ControlServicer):
         """How the cluster is."""
         del request
         return await self._cluster.info(stale=is_stale(context))
+
+    async def AuditLog(self, request: control.AuditLogRequest, context: _Context) -> control.AuditLogResponse:
+        """Returns a page of audit records."""
+        del context
+        return await self._audit.page(request)
 
     async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:
         """Streams the whole state at one moment."""

@@ -52,6 +52,7 @@ _HERE: Final = (
     "Control/List",
     "Control/Watch",
     "Control/Events",
+    "Control/AuditLog",
     # Tells the view of the leader, or, while there is none, this manager's own.
     "Control/ClusterInfo",
     "Control/Backup",

@@ -7,7 +7,13 @@ from collections.abc import Callable
 import grpc.aio
 
 from orch_proto import defaults
-from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse, ListRequest
+from orch_proto.control_pb2 import (
+    AuditLogRequest,
+    AuditLogResponse,
+    ClusterInfoRequest,
+    ClusterInfoResponse,
+    ListRequest,
+)
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.addresses import Address, parse_address
@@ -32,6 +38,17 @@ class Peers:
                 ClusterInfoRequest(),
                 timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000,
                 metadata=current_call().caller.to_metadata(),
+            )
+
+    async def audit_log(self, address: str, request: AuditLogRequest) -> AuditLogResponse:
+        """Returns a page of a manager's audit records.
+
+        Raises:
+            OrchError: the manager did not answer.
+        """
+        with rpc_errors("read the audit log"):
+            return await ControlStub(self._channel_to(parse_address(address))).AuditLog(
+                request, timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000, metadata=current_call().caller.to_metadata()
             )
 
     async def is_reachable(self, address: str) -> bool:

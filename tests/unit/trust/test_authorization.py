@@ -16,7 +16,8 @@ from orch_proto.node_pb2 import ImageRemoveCall, NodeCall, VolumeListCall
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc import access_page, servers
 from orch_rpc.access import RULES, Callers
-from orch_rpc.authorization import AuditEntry, Authorization, Policy
+from orch_rpc.audit import AuditEntry
+from orch_rpc.authorization import Authorization, Policy
 from orch_rpc.callers import FORWARDED_CALLER_KEY, LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.channels import unix_channel

@@ -9,6 +9,8 @@ from orch_manager.store.watch import Resync
 from orch_proto.node_status import node_problems, node_status
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc import logs
+from orch_rpc.audit import record_refusal
+from orch_rpc.callers import Caller, CallerKind
 
 _log = logs.get("audit")
 
@@ -48,6 +50,16 @@ async def run(store: Store) -> None:
                 _log.warning("transitions were missed", index=event.index)
             else:
                 _tell(event)
+                _audit_rejection(store, event)
+
+
+def _audit_rejection(store: Store, event: Event) -> None:
+    """Adds a task that its node has just rejected to the audit log."""
+    old, task = event.old, event.new
+    if isinstance(old, Task) and isinstance(task, Task) and old.status.state != task.status.state == states.REJECTED:
+        node = store.get(Node, task.node_id)
+        caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
+        record_refusal("Node/StartTask", caller, f"task {task.id} of service {task.service_name}", task.status.error)
 
 
 def _tell(event: Event) -> None:

@@ -1,0 +1,97 @@
+"""Audit records on disk, as JSON lines in `<category>.<first sequence number>.jsonl`.
+
+Each category rotates separately, so a flood in one cannot erase another. Files are never renamed, which lets a thread
+read them while the event loop appends.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from orch_proto import defaults
+from orch_proto.control_pb2 import AuditRecord
+
+_NAME: Final = re.compile(r"([a-z-]+)\.(\d{20})\.jsonl")
+_SEQUENCE: Final = re.compile(rb'\{"sequence": (\d+),')
+_FIELDS: Final = tuple(field.name for field in AuditRecord.DESCRIPTOR.fields)
+
+
+class AuditFiles:
+    """The audit records in `folder`. A file is rotated before it exceeds `file_bytes`."""
+
+    def __init__(self, folder: Path, *, file_bytes: int = defaults.AUDIT_FILE_BYTES) -> None:
+        self._folder = folder
+        self._file_bytes = file_bytes
+        self._current = {category: paths[-1] for category, paths in self._by_category().items()}
+        #: Sequence numbers follow the clock in microseconds, but never go back.
+        self.last_sequence = max(map(_last_sequence, self._current.values()), default=0)
+
+    def append(self, category: str, record: AuditRecord) -> None:
+        """Gives a record its sequence number and writes it.
+
+        Raises:
+            OSError: the record could not be written.
+        """
+        record.sequence = self.last_sequence = max(self.last_sequence + 1, record.timestamp_unix_ms * 1000)
+        line = json.dumps({name: getattr(record, name) for name in _FIELDS}, ensure_ascii=False).encode() + b"\n"
+        path = self._current.get(category)
+        if path is None or not path.exists() or path.stat().st_size + len(line) > self._file_bytes:
+            path = self._rotate(category)
+        with path.open("a+b") as file:
+            # A crash or a full disk can leave half a line.
+            is_torn = file.tell() and os.pread(file.fileno(), 1, file.tell() - 1) != b"\n"
+            file.write(b"\n" + line if is_torn else line)
+
+    def read(self, after: int, until: int) -> list[AuditRecord]:
+        """Returns the first page of records with `after < sequence <= until`. Skips damaged lines."""
+        categories = [_records(paths, after) for paths in self._by_category().values()]
+        merged = heapq.merge(*categories, key=lambda record: record.sequence)
+        return [record for record in islice(merged, defaults.AUDIT_PAGE_RECORDS) if record.sequence <= until]
+
+    def _rotate(self, category: str) -> Path:
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        path = self._folder / f"{category}.{self.last_sequence:020d}.jsonl"
+        path.touch(mode=0o600)
+        self._current[category] = path
+        for old in self._by_category()[category][: -defaults.AUDIT_FILES]:
+            old.unlink(missing_ok=True)
+        return path
+
+    def _by_category(self) -> dict[str, list[Path]]:
+        found: dict[str, list[Path]] = {}
+        for path in sorted(self._folder.glob("*.jsonl")):
+            if match := _NAME.fullmatch(path.name):
+                found.setdefault(match[1], []).append(path)
+        return found
+
+
+def _first_sequence(path: Path) -> int:
+    return int(path.name.split(".")[1])
+
+
+def _last_sequence(path: Path) -> int:
+    return max((sequence for sequence, _ in _lines(path)), default=_first_sequence(path))
+
+
+def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
+    with suppress(FileNotFoundError):  # removed by a rotation
+        for line in path.read_bytes().splitlines():
+            if match := _SEQUENCE.match(line):
+                yield int(match[1]), line
+
+
+def _records(paths: list[Path], after: int) -> Iterator[AuditRecord]:
+    start = sum(_first_sequence(path) <= after for path in paths[1:])
+    for path in paths[start:]:
+        for sequence, line in _lines(path):
+            if sequence > after:
+                with suppress(ValueError, TypeError):
+                    yield AuditRecord(**{name: value for name, value in json.loads(line).items() if name in _FIELDS})

@@ -1,0 +1,85 @@
+"""Writes a manager's audit entries, and counts instead of writing when a caller floods it with denied calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+
+from orch_manager.audit.files import AuditFiles
+from orch_proto import defaults
+from orch_proto.control_pb2 import AuditRecord
+from orch_rpc import logs
+from orch_rpc.audit import AuditEntry, write_audit_line
+from orch_rpc.callers import CallerKind, UserRole
+
+_log = logs.get("audit")
+#: Caller and method. Without the address, so that strangers cannot add keys.
+_Key = tuple[str, str]
+
+
+class AuditLog:
+    """The audit log of one manager.
+
+    Args:
+        files: where records are kept.
+        node_id: this manager's node.
+        clock_unix_ms: the time.
+    """
+
+    def __init__(self, files: AuditFiles, node_id: str, clock_unix_ms: Callable[[], int]) -> None:
+        self._files = files
+        self._node_id = node_id
+        self._clock_unix_ms = clock_unix_ms
+        self._failures: Counter[_Key] = Counter()
+        self._last_suppressed: dict[_Key, AuditEntry] = {}
+
+    def record(self, entry: AuditEntry) -> None:
+        """Records an entry. Only denials and failed anonymous calls are subject to the rate limit."""
+        if entry.denied or (entry.caller.kind is CallerKind.ANONYMOUS and entry.outcome != "OK"):
+            entry = replace(entry, denied=True)
+            key = (str(entry.caller), entry.method)
+            self._failures[key] += 1
+            if self._failures[key] > defaults.AUDIT_DENIALS:
+                self._last_suppressed[key] = entry
+                return
+        self._write(entry)
+
+    def end_window(self) -> None:
+        """Records how many entries were suppressed, and resets the rate limit."""
+        for key, last in self._last_suppressed.items():
+            reason = f"{self._failures[key] - defaults.AUDIT_DENIALS} more denials; the last: {last.reason}"
+            self._write(replace(last, outcome="SUPPRESSED", reason=reason))
+        self._failures.clear()
+        self._last_suppressed.clear()
+
+    async def run(self) -> None:
+        """Ends each window of the rate limit, until cancelled."""
+        while True:
+            try:
+                await asyncio.sleep(defaults.AUDIT_WINDOW_MS / 1000)
+            finally:
+                self.end_window()
+
+    def _write(self, entry: AuditEntry) -> None:
+        write_audit_line(entry)
+        record = AuditRecord(
+            timestamp_unix_ms=self._clock_unix_ms(),
+            manager=self._node_id,
+            caller=str(entry.caller),
+            address=entry.caller.address,
+            via=entry.caller.forwarded_by,
+            method=entry.method,
+            object=entry.subject,
+            decision="denied" if entry.denied else "allowed",
+            outcome=entry.outcome,
+            reason=entry.reason,
+            duration_ms=round(entry.duration_s * 1000),
+        )
+        is_admin = entry.caller.kind is CallerKind.LOCAL or entry.caller.user_role is UserRole.ADMIN
+        try:
+            self._files.append(f"{'admin' if is_admin else entry.caller.kind}-{record.decision}", record)
+        except OSError as error:
+            # Administrators need the API to repair a full disk, so the call proceeds.
+            _log.error("audit.write_failed", reason=error)
