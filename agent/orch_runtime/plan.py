@@ -65,6 +65,7 @@ class MountPlan(TypedDict):
     attributes: int
     propagation: int
     recursive: bool
+    copy: bool
     subpath: str
     options: list[list[str]]
 

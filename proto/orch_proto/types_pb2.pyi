@@ -151,6 +151,8 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     """the node cannot tell how it ended"""
     FAILURE_REASON_DEPENDENCY: _FailureReason.ValueType  # 12
     """a secret, config or volume is not there"""
+    FAILURE_REASON_DISK_LIMIT: _FailureReason.ValueType  # 20
+    """the writable layer outgrew storage_opt.size"""
 
 class FailureReason(_FailureReason, metaclass=_FailureReasonEnumTypeWrapper):
     """Why a task ended, for restart accounting and metrics."""
@@ -172,6 +174,8 @@ FAILURE_REASON_LOST: FailureReason.ValueType  # 11
 """the node cannot tell how it ended"""
 FAILURE_REASON_DEPENDENCY: FailureReason.ValueType  # 12
 """a secret, config or volume is not there"""
+FAILURE_REASON_DISK_LIMIT: FailureReason.ValueType  # 20
+"""the writable layer outgrew storage_opt.size"""
 Global___FailureReason: _TypeAlias = FailureReason  # noqa: Y015
 
 class _HealthState:

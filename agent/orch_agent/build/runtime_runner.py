@@ -152,7 +152,7 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
         for path in _HOST_FILES
         if Path(path).exists() or (path == "/etc/hosts" and settings.hosts)
     ]
-    if settings.shm_bytes is not None:
+    if settings.shm_bytes:
         for mount in config["mounts"]:
             if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
                 kept = [option for option in mount["options"] if not option.startswith("size=")]

@@ -187,7 +187,7 @@ def _with_shm(
     """The default mounts without those that the task replaces, /dev/shm at the size asked for."""
     replaced = {mount["destination"] for mount in own}
     kept = [mount for mount in base if mount["destination"] not in replaced]
-    size = spec.shm_size_bytes if spec.HasField("shm_size_bytes") else defaults.SHM_SIZE_BYTES
+    size = spec.shm_size_bytes or defaults.SHM_SIZE_BYTES  # to tmpfs, 0 would mean unlimited
     for mount in kept:
         if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
             options = [option for option in mount["options"] if not option.startswith("size=")]

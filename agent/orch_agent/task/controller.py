@@ -144,6 +144,11 @@ class TaskController:
         self.departure.let_go(at_once=True)
         self.update(gone)
 
+    def forget_needs(self) -> None:
+        """Drops the secrets of an ended task. Until a leader knows of the end, a local replacement needs them."""
+        self._needs = Needs()
+        self._around.records.forget_needs(self.task.id)
+
     def container_ended(self, end: ContainerExit) -> None:
         """The runtime says that the container has ended."""
         if not self._exit.done():

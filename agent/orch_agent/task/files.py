@@ -18,6 +18,7 @@ from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.placeholders import NodeFacts
+from orch_runtime.child.stage import COPIED_FILES_BYTES
 
 _LOCAL_HOSTS = """127.0.0.1\tlocalhost
 ::1\tlocalhost ip6-localhost ip6-loopback
@@ -114,7 +115,7 @@ def write_task_files(
         path = folder / name
         path.write_text(text, encoding="utf-8")
         path.chmod(0o644)
-        binds.append(BindFile(path, f"/etc/{name}", read_only=False))
+        binds.append(BindFile(path, f"/etc/{name}", read_only=len(text.encode()) > COPIED_FILES_BYTES // 4))
     contents = Contents(task, node, secrets, configs)
     for reference in task.spec.container.secrets:
         secret = secrets.get(reference.secret_id)
@@ -144,6 +145,12 @@ def _of_host(path: str) -> str:
 def remove_task_files(folder: Path) -> None:
     """Deletes a task's files, its secrets among them."""
     shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_secret_files(folder: Path) -> None:
+    """Deletes a task's secrets, and its configs, whose templates can contain secrets."""
+    for name in ("secrets", "configs"):
+        remove_task_files(folder / name)
 
 
 def _missing(kind: str, name: str) -> TaskFailure:

@@ -18,7 +18,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.placeholders import NodeFacts, expand
 from orch_proto.volume_drivers import FileSystem, file_system_of
-from orch_runtime.config.mounts import SUBPATH_OPTION
+from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import open_in_root
 
@@ -34,8 +34,8 @@ class TaskMounts:
 
 
 def bind_file(bind: BindFile) -> OciMount:
-    """A file of the task as an OCI mount."""
-    access = "ro" if bind.read_only else "rw"
+    """A file of the task as an OCI mount. A writable one is a private copy, so the task cannot fill the node."""
+    access = "ro" if bind.read_only else COPY_OPTION
     return {
         "destination": bind.target,
         "type": "bind",

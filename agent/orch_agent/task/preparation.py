@@ -212,7 +212,7 @@ class Preparation:
             detaching.add_done_callback(_note_detach)
 
     async def release(self, task: objects.Task) -> None:
-        """Removes the task's root file system and anonymous volumes; its log and record stay."""
+        """Removes the task's secret files, root file system and anonymous volumes; its log and record stay."""
         await asyncio.to_thread(self._release_files, task)
         if task.spec.container.mounts:
             await self._mount_points.release(lambda task_id: task_id == task.id)
@@ -332,6 +332,7 @@ class Preparation:
         )
 
     def _release_files(self, task: objects.Task) -> None:
+        files.remove_secret_files(self._records.folder(task.id))
         self._snapshots.remove(task.id)
         prefix = mounts.anonymous_prefix(task.id)
         for volume in self._volumes.list():

@@ -83,6 +83,11 @@ class Records:
         with contextlib.suppress(FileNotFoundError):
             (self.folder(task_id) / _TOLD).touch()
 
+    def forget_needs(self, task_id: str) -> None:
+        """Removes every copy of a task's secrets and configs; the rest of its record stays."""
+        (self.folder(task_id) / _NEEDS).unlink(missing_ok=True)
+        files.remove_secret_files(self.folder(task_id))
+
     def forget(self, task_id: str) -> None:
         """Removes everything remembered of a task."""
         files.remove_task_files(self.folder(task_id))

@@ -276,6 +276,7 @@ class Worker:
             if task_id in self.controllers:
                 self._told.add(task_id)
                 self._records.mark_told(task_id)
+                self.controllers[task_id].forget_needs()
 
     # ---- from the runtime --------------------------------------------------------------------------
 
@@ -344,6 +345,8 @@ class Worker:
             self._make_own(record.task)
         log.info("task.adopted", task=record.task.id, container=found is not None)
         self._begin(TaskController(record.task, self._around, record=record, found=found))
+        if record.told:
+            self.controllers[record.task.id].forget_needs()
 
     async def sweep(self) -> None:
         """Removes containers without an owner: a start was under way when the agent died, a build was killed."""

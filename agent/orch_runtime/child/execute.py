@@ -35,31 +35,53 @@ def enter_working_directory(path: str, *, make: bool) -> None:
         raise SetupFailed(f"working directory {path}: {error.strerror}") from error
 
 
-def container_null() -> int:
-    """Open the container's own /dev/null; one of the host's could be changed through the descriptor."""
+def _is_null(status: os.stat_result) -> bool:
+    return stat.S_ISCHR(status.st_mode) and status.st_rdev == os.makedev(1, 3)
+
+
+def _open_null(number: int) -> int:
+    """Open the container's own /dev/null for standard descriptor `number`.
+
+    The container may have removed it, or replaced it with a link to a descriptor that leads to the host.
+    """
     try:
-        fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
+        fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY)
     except OSError:
-        return -1
-    if os.fstat(fd).st_rdev != os.makedev(1, 3) or not stat.S_ISCHR(os.fstat(fd).st_mode):
+        pass
+    else:
+        if _is_null(os.fstat(fd)):
+            return fd
         os.close(fd)
-        return -1
-    return fd
+    if number != 0:
+        raise SetupFailed("cannot discard output: the container has no usable /dev/null; check what is mounted at /dev")
+    reader, writer = os.pipe()
+    os.close(writer)
+    return reader
 
 
 def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None:
-    """Make descriptors 0, 1, 2 of the given ones (-1 is /dev/null); pipes are given to the program's user.
+    """Make descriptors 0, 1, 2 of the given ones. Call this inside the container's root.
 
-    Without that, a program that is not root could not open its own /dev/stdout.
+    -1 and the host's /dev/null, which fchmod(2) could change, become the container's own /dev/null.
+    Pipes are given to the program's user, so that a program that is not root can open its /dev/stdout.
+
+    Raises:
+        SetupFailed: output is to be discarded, and the container has no /dev/null.
     """
-    null = container_null()
     for number, fd in enumerate(descriptors):
-        source = fd if fd >= 0 else null
-        if source < 0:
+        if fd < 0 or _is_null(status := os.fstat(fd)):
+            null = _open_null(number)
+            os.dup2(null, number)
+            os.close(null)
             continue
-        os.dup2(source, number, inheritable=True)
-        if fd >= 0 and uid != 0 and stat.S_ISFIFO(os.fstat(number).st_mode):
+        os.dup2(fd, number)
+        if uid != 0 and stat.S_ISFIFO(status.st_mode):
             os.fchown(number, uid, gid)
+
+
+def replace_host_null() -> None:
+    """Keep the inherited standard descriptors, except those that are the host's /dev/null."""
+    set_standard_descriptors([0, 1, 2], 0, 0)
 
 
 def reset_signals() -> None:

@@ -76,6 +76,7 @@ def _open_source(mount: MountPlan, flags: int) -> int:
 def open_bind_sources(plan: Plan) -> list[int]:
     """Open the source of each bind mount as a detached tree, -1 for other mounts; called in the host's mounts.
 
+    A file that is to be copied is opened for reading instead.
     In a user namespace sysfs is made here too: the kernel gives it only to those who see one already, whole.
     """
     trees = []
@@ -85,6 +86,9 @@ def open_bind_sources(plan: Plan) -> list[int]:
             continue
         if mount["kind"] != "bind":
             trees.append(-1)
+            continue
+        if mount.get("copy"):
+            trees.append(os.open(mount["source"], os.O_RDONLY | os.O_NOFOLLOW))
             continue
         recursive = mount["recursive"]
         flags = mounts.OPEN_TREE_CLONE | (mounts.AT_RECURSIVE if recursive else 0)
@@ -107,9 +111,28 @@ def _attach_stage(plan: Plan, root_fd: int, index: int) -> None:
     os.close(fd)
 
 
+def _private_copy(mount: MountPlan, source_fd: int) -> int:
+    """Copy a file to the container's staging tmpfs, close it, and return the copy as a detached mount."""
+    status = os.fstat(source_fd)
+    path = f"/copy{source_fd}"
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, status.st_mode & 0o777)
+    if os.sendfile(fd, source_fd, 0, status.st_size) != status.st_size:
+        raise SetupFailed(f"cannot copy {mount['source']} into the container: it is too large; use a bind mount")
+    if status.st_uid or status.st_gid:
+        os.fchown(fd, status.st_uid, status.st_gid)
+    os.close(fd)
+    os.close(source_fd)
+    tree = mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE)
+    if mount["attributes"] & mounts.MOUNT_ATTR_RDONLY:
+        mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY, name=mount["target"])
+    return tree
+
+
 def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
     target = mount["target"]
-    if tree < 0:
+    if mount.get("copy"):
+        tree = _private_copy(mount, tree)
+    elif tree < 0:
         options = [(key, value) for key, value in mount["options"]]
         tree = mounts.detached_filesystem(mount["kind"], options, mount["attributes"])
         if mount["propagation"] == mounts.MS_SLAVE:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 ROOT_MOUNT_POINT = "/root"
 NULL_DEVICE = "/null"
+#: Room for all private copies of files in one container.
+COPIED_FILES_BYTES = 1 << 20
 # OCI config-linux, "Default Devices".
 _DEVICES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
 _LINKS = (
@@ -28,6 +30,9 @@ _LINKS = (
     ("core", "/proc/kcore"),
     ("ptmx", "pts/ptmx"),
 )
+_UNMAPPED_UID = 65534  # user_namespaces(7), "Unmapped user and group IDs"
+# The container can write to the copied files on this tmpfs. The inode limit also bounds extended attributes.
+_BASE_OPTIONS = f"mode=700,size={COPIED_FILES_BYTES},nr_inodes=256"
 _RESTRICTED = mounts.MS_NOSUID | mounts.MS_NODEV | mounts.MS_NOEXEC
 
 
@@ -59,8 +64,20 @@ def _make_character_device(path: str, name: str, number: int) -> None:
     if not in_user_namespace():
         os.mknod(path, stat.S_IFCHR | 0o666, number)
         return
-    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666))
-    mounts.mount(f"/dev/{name}", path, "", mounts.MS_BIND)
+    place = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+    tree = open_host_device(f"/dev/{name}")
+    mounts.move_mount_fd(tree, place, path)
+    os.close(tree)
+    os.close(place)
+
+
+def open_host_device(path: str) -> int:
+    """Return a device of the host as a detached mount that allows I/O, but not chmod or chown."""
+    tree = mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE)
+    # An owner outside the user namespace protects it already, and `touch /dev/null` then keeps working.
+    if os.fstat(tree).st_uid != _UNMAPPED_UID:
+        mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY, name=path)
+    return tree
 
 
 def _mount_cgroup(directory: str, mount: MountPlan, controllers: list[tuple[str, str]]) -> None:
@@ -94,7 +111,7 @@ def _build(stage: StagePlan, directory: str, controllers: list[tuple[str, str]])
             raise OSError(f"{place} is not procfs after mounting it")
 
 
-def _restrict(stage: StagePlan, directory: str) -> None:
+def _restrict(stage: StagePlan, directory: str, base: str) -> None:
     root = stage["target"]
     for path in stage["masked"]:
         place = directory + path[len(root) :]
@@ -105,7 +122,7 @@ def _restrict(stage: StagePlan, directory: str) -> None:
         if is_folder:
             mounts.mount("tmpfs", place, "tmpfs", _RESTRICTED | mounts.MS_RDONLY, "size=0,mode=755")
         else:
-            mounts.mount("/dev/null", place, "", mounts.MS_BIND)
+            mounts.mount(base + NULL_DEVICE, place, "", mounts.MS_BIND)
     for path in stage["readonly"]:
         place = directory + path[len(root) :]
         if os.path.exists(place):
@@ -124,7 +141,7 @@ def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str
     """
     os.umask(0)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
-    mounts.mount("orch", base, "tmpfs", mounts.MS_NOSUID | mounts.MS_NOEXEC, "mode=700,size=1m")
+    mounts.mount("orch", base, "tmpfs", mounts.MS_NOSUID | mounts.MS_NOEXEC, _BASE_OPTIONS)
     os.mkdir(base + ROOT_MOUNT_POINT)
     _make_character_device(base + NULL_DEVICE, "null", os.makedev(1, 3))
     sysctl_fd = -1
@@ -135,7 +152,7 @@ def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str
         _build(stage, directory, controllers)
         if stage["target"] == "/proc":
             sysctl_fd = os.open(f"{directory}/sys", os.O_PATH | os.O_DIRECTORY)
-        _restrict(stage, directory)
+        _restrict(stage, directory, base)
     os.chdir(base)
     mounts.pivot_root_here()
     return own_mounts_fd, sysctl_fd

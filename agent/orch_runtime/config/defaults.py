@@ -51,6 +51,8 @@ DEFAULT_SYSCTLS: dict[str, str] = {
 }
 
 DEFAULT_SHM_BYTES = 64 * 1024 * 1024
+# All containers draw terminals from one pool of the kernel (kernel.pty.max, 4096 by default).
+_TERMINAL_OPTIONS = ("ptmxmode=0666", "mode=0620", "gid=5", "max=512")
 
 
 def _mount(destination: str, kind: str, source: str, *options: str) -> dict[str, Any]:
@@ -59,8 +61,8 @@ def _mount(destination: str, kind: str, source: str, *options: str) -> dict[str,
 
 DEFAULT_MOUNTS: tuple[dict[str, Any], ...] = (
     _mount("/proc", "proc", "proc", "nosuid", "noexec", "nodev"),
-    _mount("/dev", "tmpfs", "tmpfs", "nosuid", "strictatime", "mode=755", "size=65536k"),
-    _mount("/dev/pts", "devpts", "devpts", "nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"),
+    _mount("/dev", "tmpfs", "tmpfs", "nosuid", "strictatime", "mode=755", "size=65536k", "nr_inodes=16384"),
+    _mount("/dev/pts", "devpts", "devpts", "nosuid", "noexec", "newinstance", *_TERMINAL_OPTIONS),
     _mount("/dev/shm", "tmpfs", "shm", "nosuid", "noexec", "nodev", "mode=1777", f"size={DEFAULT_SHM_BYTES}"),  # noqa: S108 -- a mount target
     _mount("/dev/mqueue", "mqueue", "mqueue", "nosuid", "noexec", "nodev"),
     _mount("/sys", "sysfs", "sysfs", "nosuid", "noexec", "nodev", "ro"),

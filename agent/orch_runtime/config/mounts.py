@@ -30,6 +30,8 @@ _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rsla
 _NO_MEANING = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off"}
 #: Not of the specification: `x-orch.subpath=a/b` of a bind mount takes a part of its source, which may hold links.
 SUBPATH_OPTION = "x-orch.subpath="
+#: Not of the specification: the container gets a private copy of the source, which must be a small regular file.
+COPY_OPTION = "x-orch.copy"
 FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"}
 # Roots of the kernel's trees that need nothing of the container's own files. /sys is not among them: sysfs shows the
 # network namespace of whoever mounts it, which is known only when the request comes.
@@ -48,8 +50,9 @@ def read_mount(reader: Reader) -> MountPlan:
     subpath = ""
     bind = kind == "bind"
     recursive = False
-    for position, option in enumerate(reader.texts("options", 64)):
-        if option in ("bind", "rbind"):
+    options = reader.texts("options", 64)
+    for position, option in enumerate(options):
+        if option in ("bind", "rbind", COPY_OPTION):
             bind = True
             recursive = option == "rbind"
         elif option in _FLAGS:
@@ -85,6 +88,7 @@ def read_mount(reader: Reader) -> MountPlan:
         "propagation": propagation,
         "recursive": recursive,
         "subpath": subpath,
+        "copy": COPY_OPTION in options,
         "options": [[key, value] for key, _, value in (entry.partition("=") for entry in data)],
     }
 

@@ -119,6 +119,7 @@ def _run_program(
             terminal.hand_over(request.console, master)
             execute.set_standard_descriptors([slave, slave, slave], user["uid"], user["gid"])
         else:
+            execute.replace_host_null()
             give_streams(user["uid"], user["gid"])
         execute.reset_signals()
         channel.send(READY)

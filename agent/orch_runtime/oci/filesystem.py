@@ -12,7 +12,7 @@ import stat
 
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.rootfs import make_device, make_readonly, open_existing
-from orch_runtime.child.stage import default_devices, default_links
+from orch_runtime.child.stage import default_devices, default_links, open_host_device
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel import mounts, process
 from orch_runtime.kernel.user_namespace import in_user_namespace
@@ -289,7 +289,7 @@ def _replace_ptmx(dev_fd: int, target: str) -> None:
 
 def _bind_device(root_fd: int, path: str) -> None:
     """Bind the host's device where nodes cannot be made: in user namespaces."""
-    tree = mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE)
+    tree = open_host_device(path)
     fd = mounts.open_target(root_fd, path, directory=False)
     mounts.move_mount_fd(tree, fd, path)
     os.close(fd)
@@ -297,7 +297,7 @@ def _bind_device(root_fd: int, path: str) -> None:
 
 
 def open_null() -> int:
-    """Open the host's /dev/null as a tree to mask files with; to be called before the change of root.
+    """Open the host's /dev/null as a read-only tree to mask files with; to be called before the change of root.
 
     Raises:
         SetupFailed: it is something else, which the container could read or write.
@@ -306,6 +306,7 @@ def open_null() -> int:
     status = os.fstat(tree)
     if not stat.S_ISCHR(status.st_mode) or status.st_rdev != os.makedev(1, 3):
         raise SetupFailed("linux.maskedPaths: the host's /dev/null is not the null device; repair it")
+    mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY, name="/dev/null")
     return tree
 
 

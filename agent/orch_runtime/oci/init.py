@@ -199,6 +199,8 @@ def run_container(setup: Setup) -> None:
         standard = _open_terminal(setup)
         if standard:
             execute.set_standard_descriptors(standard, spec.process.plan["user"]["uid"], 0)
+        else:
+            execute.replace_host_null()
         _become_program(setup, state, attributes_fd)
     except BaseException as error:
         code = report(channel, error)

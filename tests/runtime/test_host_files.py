@@ -1,0 +1,72 @@
+"""A container cannot change or fill a file of the host.
+
+The tests compare inodes and read mount flags instead of attacking, so that a failure does not damage the machine.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from orch_runtime.client import RuntimeClient
+from orch_runtime.config.defaults import DEFAULT_MASKED_PATHS
+from runtime.oci_bundle import OciRoot
+from runtime.runtime_node import RuntimeNode
+
+
+def _writable_host_devices(pid: int) -> list[Path]:
+    """Returns the devices, masks and standard streams of a process through which chmod reaches the host's /dev."""
+    root = Path(f"/proc/{pid}/root")
+    paths = [*(root / "dev").iterdir(), *(root / path[1:] for path in DEFAULT_MASKED_PATHS)]
+    paths = [path for path in paths if not path.is_symlink() and path.exists()]
+    paths += [Path(f"/proc/{pid}/fd/{number}") for number in range(3)]
+    host = Path(os.devnull).stat().st_dev
+    return [path for path in paths if path.stat().st_dev == host and not os.statvfs(path).f_flag & os.ST_RDONLY]
+
+
+def test_devices_masks_and_streams_are_private(node: RuntimeNode, client: RuntimeClient) -> None:
+    """No device of the host is reachable, even if the caller passes its own /dev/null, as a build does."""
+    plan = node.plan(["sleep", "60"])
+    with Path(os.devnull).open("r+b") as null:
+        client.run(plan, descriptors=(null.fileno(), null.fileno(), null.fileno()))
+    try:
+        assert _writable_host_devices(client.state(plan["id"]).pid) == []
+    finally:
+        client.delete(plan["id"], force=True)
+
+
+def test_oci_devices_masks_and_streams_are_private(oci: OciRoot) -> None:
+    """The OCI command line shares no writable device of the host either."""
+    assert oci.detached("run", "private", oci.config("sleep", "60"), "--detach") == 0
+    try:
+        assert _writable_host_devices(oci.state("private")["pid"]) == []
+    finally:
+        oci.command("delete", "--force", "private")
+
+
+@pytest.mark.parametrize("attack", ["rm /dev/null", "ln -sf /proc/self/fd/0 /dev/null"])
+def test_exec_never_inherits_the_supervisors_stdin(node: RuntimeNode, client: RuntimeClient, attack: str) -> None:
+    """A container that replaces its /dev/null gets an empty pipe as the input of commands and health checks."""
+    plan = node.plan(["sleep", "60"])
+    client.run(plan)
+    try:
+        client.exec(plan["id"], ["busybox", *attack.split()])
+        assert client.exec(plan["id"], ["sh", "-c", "cat; readlink /proc/self/fd/0"]).output.startswith("pipe:")
+    finally:
+        client.delete(plan["id"], force=True)
+
+
+def test_a_copied_file_is_private_and_limited(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
+    """A container can edit its copy of a file, but can neither fill it nor change the source."""
+    source = tmp_path / "hosts"
+    source.write_text("one\n")
+    before = source.stat().st_mode
+    mount = {"destination": "/etc/hosts", "type": "bind", "source": str(source), "options": ["x-orch.copy"]}
+    script = "cd /etc; echo two >> hosts; cat hosts; busybox chmod 0 hosts; dd if=/dev/zero of=hosts bs=1M count=4"
+    plan = node.plan(["sh", "-c", script], change=lambda config: config["mounts"].append(mount))
+    _, output = node.run_to_end(client, plan)
+    assert "one\ntwo\n" in output
+    assert "No space left" in output
+    assert (source.read_text(), source.stat().st_mode) == ("one\n", before)
