@@ -7,6 +7,7 @@ import os
 import sys
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, CliError, UsageError, format_error
+from orch_cli.output.escaping import EscapingStream
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # typing itself takes longer to import than a short command should
@@ -30,6 +31,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Imports make objects that live as long as the process; walking them for garbage took a third of the time of
         # a short command.
         gc.set_threshold(_GARBAGE_THRESHOLD)
+    streams = sys.stdout, sys.stderr
+    sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
     try:
         return _finish(resolve(list(sys.argv[1:] if argv is None else argv)))
     except KeyboardInterrupt:
@@ -40,6 +43,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return EXIT_ERROR
     except Exception as error:
         return report(error)
+    finally:
+        sys.stdout, sys.stderr = streams
 
 
 def _debug() -> None:

@@ -7,6 +7,7 @@ Info tells the story of the cluster, debug the story of a task. Never a secret, 
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import re
@@ -23,7 +24,7 @@ def _format_value(value: object) -> str:
     text = str(value)
     if text.isprintable() and text and not _NEEDS_QUOTES.search(text):
         return text
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'
+    return json.dumps(text, ensure_ascii=not text.isprintable())
 
 
 class _LineFormatter(logging.Formatter):

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, Any, BinaryIO
 
 from orch_agent.containers import attributes
+from orch_proto.copy_names import base_name
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import filesystem_magic, open_in_root
 
@@ -37,12 +38,6 @@ class CopyFailedError(Exception):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.code = code
-
-
-def base_name(path: str) -> str:
-    """The last part of a path; "." for the root and for paths that end with a dot."""
-    parts = [part for part in path.split("/") if part not in ("", ".")]
-    return parts[-1] if parts and parts[-1] != ".." else "."
 
 
 def _resolve(root: int, path: str, flags: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 
 from orch_cli.build.listing import list_folder, read_ignore_rules
 from orch_cli.build.wish import is_remote
@@ -67,11 +68,10 @@ def _build(session: Session, wished: Build, progress: Progress | None) -> str:
             if kind == protocol.EVENT and progress is not None:
                 progress.show(protocol.parsed(content))
             elif kind == protocol.NEED:
-                name, positions = protocol.parsed(content)
-                for position in positions:
-                    _send_file(session, folders[name], listings[name]["entries"][position])
+                for folder, entry in _requested_files(protocol.parsed(content), listings):
+                    _send_file(session, folder, entry)
             elif kind == protocol.RESULT:
-                return str(protocol.parsed(content)["id"])
+                return _image_id(protocol.parsed(content))
             elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE) and agents is not None:
                 agents.received(kind, content)
             elif kind == protocol.FAILURE:
@@ -102,6 +102,24 @@ def _list_folders(folders: Mapping[str, str], dockerfile: str, dockerfile_text: 
                 used = UsedPaths(folder, patterns)
         listings[name] = {"folder": folder, "owner": owner, "entries": list_folder(folder, rules, used)}
     return listings
+
+
+def _requested_files(request: object, listings: Mapping[str, dict[str, Any]]) -> list[tuple[str, Entry]]:
+    """Returns the folder and entry of each file that the node requests. Only listed regular files are sent."""
+    match request:
+        case [str(name), list(positions)] if name in listings:
+            entries = listings[name]["entries"]
+            if all(isinstance(at, int) and 0 <= at < len(entries) and stat.S_ISREG(entries[at][1]) for at in positions):
+                return [(listings[name]["folder"], entries[at]) for at in positions]
+    raise SessionBroken("the node requested a file that is not in the build context")
+
+
+def _image_id(result: object) -> str:
+    """Returns the validated image ID. Scripts pass it on to other commands, through --iidfile or standard output."""
+    match result:
+        case {"id": str(found)} if found.startswith("sha256:") and found.isascii() and found[7:].isalnum():
+            return found
+    raise SessionBroken("the node sent an invalid image ID")
 
 
 def _send_file(session: Session, folder: str, entry: Entry) -> None:

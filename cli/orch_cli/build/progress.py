@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+from orch_cli.output.escaping import strip_sequences
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_cli.build.terminal import TerminalProgress
@@ -16,7 +18,7 @@ class PlainProgress:
 
     def show(self, event: list[object]) -> None:
         """Writes an event."""
-        print(plain_line(event), file=sys.stderr, flush=True)
+        print(strip_sequences(plain_line(event)).replace("\r", " "), file=sys.stderr, flush=True)
 
     def close(self) -> None:
         """Nothing is left to say."""

@@ -6,6 +6,8 @@ import shutil
 import threading
 import time
 
+from orch_cli.output.escaping import redraw, strip_sequences, write_control
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import TextIO
@@ -106,9 +108,9 @@ class TerminalProgress:
         lines += [f" => {note}"[:width] for note in notes if note]
         if not is_last:
             lines = lines[-max(rows - 2, 1) :]
-        up = f"\x1b[{self._drawn}A" if self._drawn else ""
-        drawn = "".join(f"\x1b[2K{line}\n" for line in (head, *lines))
-        self._stream.write(f"{up}{_WRAP_OFF}{drawn}{_WRAP_ON}\x1b[J")
+        write_control(self._stream, _WRAP_OFF)
+        redraw(self._stream, self._drawn, (head, *lines))
+        write_control(self._stream, _WRAP_ON)
         self._stream.flush()
         self._drawn = len(lines) + 1
 
@@ -117,7 +119,5 @@ def _printable(text: str) -> str:
     """The text without what would move the cursor: colours and control characters of a step's output."""
     if text.isprintable():
         return text
-    import re
-
-    plain = re.sub(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|[@-Z\\-_])", "", text).expandtabs(4)
+    plain = strip_sequences(text).expandtabs(4)
     return "".join(character if character.isprintable() else " " for character in plain)

@@ -70,6 +70,7 @@ async def _copy_out(stub: ControlAsyncStub, source: Place, destination: str, arg
     from orch_cli.containers.archive import Unpacker
     from orch_cli.containers.stream import task_stream
     from orch_proto.control_pb2 import ExecStart
+    from orch_proto.copy_names import base_name
     from orch_proto.node_pb2 import CopyOutCall, RelayCall
 
     if destination == "-" and sys.stdout.isatty():
@@ -80,7 +81,12 @@ async def _copy_out(stub: ControlAsyncStub, source: Place, destination: str, arg
     ) as stream:
         if destination == "-":
             return await _drain(stream, sys.stdout.fileno())
-        unpacker = Unpacker(destination, contents_only=source.path.endswith("/."), keep_owners=arguments.archive)
+        unpacker = Unpacker(
+            destination,
+            contents_only=source.path.endswith("/."),
+            keep_owners=arguments.archive,
+            name=base_name(source.path),
+        )
         reader, writer = os.pipe()
 
         def unpack() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import codecs
 import os
 import re
 import sys
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from orch_cli.compose.units import parse_duration_ms
 from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.output.escaping import escape, escape_except_colours, escape_line
 
 if TYPE_CHECKING:
     from orch_proto.node_pb2 import LogLine
@@ -116,12 +118,16 @@ def _is_one_file(first: BinaryIO, second: BinaryIO) -> bool:
 
 
 class LineWriter:
-    """Writes container output to a file byte for byte. A line that arrives in parts gets its prefix once."""
+    """Writes container output to a file byte for byte. A line that arrives in parts gets its prefix once.
+
+    On a terminal, control characters other than colours are escaped unless ``--raw`` is given.
+    """
 
     def __init__(self, file: BinaryIO, arguments: argparse.Namespace, *, colour: bool) -> None:
         self._file = file
         self._arguments = arguments
         self._colour = colour
+        self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
         #: The task and stream whose line has not ended yet.
         self._unfinished: tuple[str, str] | None = None
 
@@ -131,8 +137,11 @@ class LineWriter:
         if source != self._unfinished:
             self.end_line()
             self._file.write(self._heading(line).encode())
-        data = line.line + b"\n" if line.stream == "orch" else line.line
-        self._file.write(data)
+        data = escape(line.line.decode(errors="replace") + "\n").encode() if line.stream == "orch" else line.line
+        if self._colour and not self._arguments.raw:
+            self._file.write(escape_except_colours(self._decoder.decode(data)).encode())
+        else:
+            self._file.write(data)
         self._unfinished = None if data.endswith(b"\n") else source
 
     def end_line(self) -> None:
@@ -151,7 +160,7 @@ class LineWriter:
 def _prefix(line: LogLine, arguments: argparse.Namespace, *, colour: bool) -> str:
     name = f"{line.service_name}.{line.slot or line.node_id}"
     task = "" if arguments.no_task_ids else f".{line.task_id if arguments.no_trunc else line.task_id[:12]}"
-    text = f"{name}{task}@{line.node_hostname or line.node_id}"
+    text = escape_line(f"{name}{task}@{line.node_hostname or line.node_id}")
     # The same task has the same colour as long as the command runs.
     return f"\x1b[{_COLOURS[sum(name.encode()) % len(_COLOURS)]}m{text}\x1b[0m" if colour else text
 

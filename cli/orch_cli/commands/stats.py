@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
+from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.verbs import Verb
 
@@ -55,7 +56,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             await asyncio.sleep(_INTERVAL_S)
             now, rows = await retrying(partial(_sample, stub, arguments, before), "read the resource usage of tasks")
             if sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table":
-                sys.stdout.write(_CLEAR)
+                write_control(sys.stdout, _CLEAR)
             print_listing(STATS, rows, arguments)
             sys.stdout.flush()
             if arguments.no_stream:

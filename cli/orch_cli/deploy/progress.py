@@ -11,6 +11,7 @@ from typing import Final, Protocol, TextIO
 
 from orch_cli.deploy.convergence import ServiceProgress, Verdict
 from orch_cli.deploy.pulls import TaskTransfer
+from orch_cli.output.escaping import escape_line, redraw
 from orch_cli.output.listing import cut
 from orch_cli.output.transfers import LOG_INTERVAL_S, describe_transfer, phase_name
 from orch_cli.output.units import format_elapsed
@@ -191,9 +192,7 @@ class TerminalProgress:
         if lines:
             clock = f"  {format_elapsed(elapsed_s)}"
             lines[-1] = cut(lines[-1], max(size.columns - 1, 20) - len(clock)) + clock
-        up = f"\x1b[{self._lines}A" if self._lines else ""
-        text = "".join(f"\x1b[2K{cut(line, max(size.columns - 1, 20))}\n" for line in lines)
-        self._stream.write(f"{up}{text}\x1b[J")
+        redraw(self._stream, self._lines, (cut(escape_line(line), max(size.columns - 1, 20)) for line in lines))
         self._stream.flush()
         self._lines = len(lines)
 
@@ -213,8 +212,9 @@ class TerminalProgress:
 
     def notify(self, text: str) -> None:
         """Replaces the figures with the message."""
-        erase = f"\x1b[{self._lines}A\x1b[J" if self._lines else ""
-        print(f"{erase}{text}", file=self._stream, flush=True)
+        if self._lines:
+            redraw(self._stream, self._lines, ())
+        print(text, file=self._stream, flush=True)
         self._lines = 0
 
     def close(self) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TextIO
 
+from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def print_listing(
     stream = stream or sys.stdout
     if getattr(arguments, "quiet", False):
         for row in rows:
-            print(row[listing.quiet], file=stream)
+            print(escape_line(row[listing.quiet]), file=stream)
         return
     style = arguments.format
     headers = listing.headers()
@@ -92,14 +93,13 @@ def print_listing(
 
 
 def _print_table(headers: Sequence[str], rows: Sequence[Sequence[str]], stream: TextIO) -> None:
-    widths = [max(map(len, cells)) for cells in zip(headers, *rows, strict=True)]
-    for cells in (headers, *rows):
-        padded = [cell.ljust(width) for cell, width in zip(cells, widths, strict=True)]
-        print("   ".join(padded).rstrip(), file=stream)
+    for line in table_lines(headers, rows):
+        print(line, file=stream)
 
 
 def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """A table as lines, for places that are no list of objects."""
+    rows = [[escape_line(cell) for cell in cells] for cells in rows]
     widths = [max(map(len, cells)) for cells in zip(headers, *rows, strict=True)]
     return [
         "   ".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip()

@@ -6,6 +6,7 @@ import shutil
 import time
 from typing import Final, TextIO
 
+from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import cut
 from orch_cli.output.units import format_elapsed
 from orch_proto.node_pb2 import ImageTransfer
@@ -77,7 +78,8 @@ class TransferDisplay:
         if self._quiet:
             return
         width = max(shutil.get_terminal_size().columns - 1, 20)
-        erase = f"\x1b[{self._drawn}A\x1b[J" if self._drawn else ""
-        self._stream.write(erase + text + "".join(f"{cut(line, width)}\n" for line in self._lines.values()))
+        if self._drawn:
+            redraw(self._stream, self._drawn, ())
+        self._stream.write(text + "".join(f"{cut(line, width)}\n" for line in self._lines.values()))
         self._stream.flush()
         self._drawn = len(self._lines)

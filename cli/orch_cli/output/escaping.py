@@ -1,0 +1,79 @@
+"""Keeps control characters from stack files, images and nodes away from the terminal.
+
+``main`` wraps standard output and standard error in `EscapingStream`, so commands need no escaping of their own. Pipes
+are covered too, because they usually end at a terminal. Only `write_control` and a stream's ``buffer`` bypass it.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import TextIO
+
+#: C0, DEL, C1, and the surrogates that Python writes as raw bytes. The notation keeps JSON output valid and lossless.
+_IN_LINE = {code: f"\\u{code:04x}" for code in (*range(0x20), *range(0x7F, 0xA0), *range(0xDC80, 0xDD00))}
+_IN_TEXT = {code: escaped for code, escaped in _IN_LINE.items() if chr(code) not in "\n\t"}
+_COLOUR = r"(\x1b\[[0-9;:]*m)"
+
+
+def escape(text: str) -> str:
+    """Returns the text with all control characters escaped, except tabs and line endings."""
+    return "\r\n".join(part.translate(_IN_TEXT) for part in text.split("\r\n"))
+
+
+def escape_line(text: str) -> str:
+    """Returns the text with all control characters escaped, so that it cannot forge another line or column."""
+    return text if text.isprintable() else text.translate(_IN_LINE)
+
+
+def escape_except_colours(text: str) -> str:
+    """Like `escape`, but keeps colours (SGR sequences of ECMA-48) and resets them at the end."""
+    if "\x1b" not in text:
+        return escape(text)
+    import re  # Slow to import, and most commands do not need it.
+
+    parts = re.split(_COLOUR, text)
+    parts[::2] = map(escape, parts[::2])
+    return "".join(parts) + "\x1b[0m"
+
+
+def strip_sequences(text: str) -> str:
+    """Returns a program's output without colours and cursor movements, which would be noise once escaped."""
+    if "\x1b" not in text:
+        return text
+    import re
+
+    return re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", text)
+
+
+class EscapingStream:
+    """A text stream that applies `escape` to everything written to it."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self.unescaped = stream
+
+    def write(self, text: str) -> int:
+        """Writes the escaped text and returns the length of the original."""
+        self.unescaped.write(escape(text))
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        """Writes the escaped lines."""
+        self.unescaped.writelines(map(escape, lines))
+
+    def __getattr__(self, name: str) -> object:
+        """Delegates everything else to the wrapped stream."""
+        return getattr(self.unescaped, name)
+
+
+def write_control(stream: TextIO, sequence: str) -> None:
+    """Writes one of orch's own control sequences. It must contain no unescaped foreign text."""
+    getattr(stream, "unescaped", stream).write(sequence)
+
+
+def redraw(stream: TextIO, drawn: int, lines: Iterable[str]) -> None:
+    """Replaces the last ``drawn`` lines on a terminal."""
+    up = f"\x1b[{drawn}A" if drawn else ""
+    text = "".join(f"\x1b[2K{escape_line(line)}\n" for line in lines)
+    write_control(stream, f"{up}{text}\x1b[J")

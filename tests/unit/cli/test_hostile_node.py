@@ -1,0 +1,108 @@
+"""A node's answers cannot reach local files that the user did not name."""
+
+import io
+import socket
+import tarfile
+from contextlib import suppress
+from pathlib import Path
+from tarfile import DIRTYPE, FIFOTYPE, LNKTYPE, REGTYPE, SYMTYPE
+
+import pytest
+
+from orch_cli.build.client import build
+from orch_cli.build.wish import Build
+from orch_cli.containers.archive import Unpacker
+from orch_cli.errors import CliError
+from orch_proto import build_session
+
+Entry = tuple[str, bytes, str]
+ROOT = ("x", DIRTYPE, "")
+
+
+def copy(entries: list[Entry], destination: Path, *, contents_only: bool = False) -> None:
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as tar:
+        for name, kind, target in entries:
+            info = tarfile.TarInfo(name)
+            info.type, info.linkname, info.mode = kind, target, 0o777
+            tar.addfile(info)
+    data.seek(0)
+    Unpacker(str(destination), contents_only=contents_only, keep_owners=False, name="x").unpack(data)
+
+
+@pytest.fixture
+def decoy(tmp_path: Path) -> Path:
+    (tmp_path / "dest").mkdir()
+    (tmp_path / "key").write_text("mine")
+    return tmp_path / "key"
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [("x", SYMTYPE, ".."), ("x/key", REGTYPE, "")],
+        [("x", SYMTYPE, ".."), ROOT, ("x/key", REGTYPE, "")],
+        [ROOT, ("x/l", SYMTYPE, "../.."), ("x/l/key", REGTYPE, "")],
+        [ROOT, ("x/l", SYMTYPE, "../.."), ("x/h", LNKTYPE, "x/l/key"), ("x/h", REGTYPE, "")],
+        [("..", DIRTYPE, ""), ("../key", REGTYPE, "")],
+        [(".", DIRTYPE, ""), ("./.profile", REGTYPE, "")],
+        [(".profile", REGTYPE, "")],
+    ],
+)
+def test_copy_refuses_entries_outside_the_requested_path(entries: list[Entry], decoy: Path) -> None:
+    """Neither links nor names let a node write anywhere but DESTINATION/x."""
+    with pytest.raises(CliError, match="unsafe"):
+        copy(entries, decoy.parent / "dest")
+    assert decoy.read_text() == "mine"
+    assert {path.name for path in (decoy.parent / "dest").iterdir()} <= {"x"}
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        [("x", SYMTYPE, "..")],
+        [ROOT, ("x/l", SYMTYPE, "../../key"), ("x/key", LNKTYPE, "x/l")],
+        [ROOT, ("x/key", FIFOTYPE, "")],
+    ],
+)
+def test_copy_does_not_write_through_what_an_earlier_copy_left(earlier: list[Entry], decoy: Path) -> None:
+    """A planted link does not redirect the next copy, and a planted FIFO does not block it."""
+    copy(earlier, decoy.parent / "dest")
+    with suppress(CliError):
+        copy([ROOT, ("x/key", REGTYPE, "")], decoy.parent / "dest")
+    assert decoy.read_text() == "mine"
+
+
+def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) -> None:
+    """The user's own link to a folder works as a destination, and the node cannot redirect it."""
+    link = decoy.parent / "link"
+    link.symlink_to("dest")
+    with pytest.raises(CliError, match="unsafe"):
+        copy([ROOT, ("x/a", REGTYPE, ""), ("x", SYMTYPE, "."), ("x/key", REGTYPE, "")], link, contents_only=True)
+    assert (decoy.parent / "dest/a").exists()
+    assert decoy.read_text() == "mine"
+
+
+@pytest.mark.parametrize(
+    ("kind", "answer"),
+    [
+        *((build_session.NEED, each) for each in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
+        (build_session.RESULT, {"id": "--privileged other"}),
+    ],
+)
+def test_build_refuses_invalid_answers(
+    kind: bytes, answer: object, decoy: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node gets only regular files of the context, and cannot put arbitrary text in place of the image ID."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(decoy.parent))
+    context = decoy.parent / "dest"
+    (context / "Dockerfile").write_text("FROM scratch")
+    (context / "link").symlink_to(decoy)
+    client, node = socket.socketpair()
+    with client, node:
+        build_session.Session(node).send_json(kind, answer)
+        node.shutdown(socket.SHUT_WR)
+        with pytest.raises(CliError) as caught:
+            build(build_session.Session(client), Build(context=str(context)), None)
+        assert caught.value.why.startswith(("the node requested", "the node sent"))
+        assert b"mine" not in node.recv(65536)
