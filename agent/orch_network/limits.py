@@ -73,6 +73,8 @@ UPLINK_PREFIX_LENGTH: Final = 18
 UPLINK_POOL6: Final = bytes.fromhex("fd6f726368010000" + 8 * "00")
 UPLINK_PREFIX_LENGTH6: Final = 64
 """The same in IPv6, /126 pairs: unique local ones (RFC 4193), as link-local ones are not forwarded."""
+METADATA_ADDRESSES: Final = ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254")
+"""Where cloud providers serve a node's credentials: the common IPv4 address, and the IPv6 ones of AWS and Google."""
 NODE_NAMES6: Final = bytes.fromhex("fd6f726368020000" + 4 * "00")
 """fd6f:7263:6802::a.b.c.d: how tasks see, in IPv6, the node at IPv4 address a.b.c.d that took a call."""
 

@@ -82,6 +82,8 @@ class Network:
     encrypted: bool = False
     #: IPv4 subnets that were added when the network became full. They share ``gateway``.
     extra_subnets: tuple[str, ...] = ()
+    #: Tasks may connect to `limits.METADATA_ADDRESSES`.
+    cloud_metadata: bool = False
 
 
 def _read_extra_subnet(value: object, where: str) -> str:
@@ -107,6 +109,7 @@ def read_network(value: object, where: str = "network") -> Network:
         wire=fields.value("wire", read_wire, None),
         encrypted=fields.boolean("encrypted", default=False),
         extra_subnets=fields.objects("extra_subnets", limits.MAX_EXTRA_SUBNETS, _read_extra_subnet, ()),
+        cloud_metadata=fields.boolean("cloud_metadata", default=False),
     )
     fields.done()
     if not network.subnet and not network.subnet6:

@@ -51,6 +51,7 @@ MESH_ANSWER_MARK = 2
 """The packet mark, inside routers only, of what answers a flow into the subnet: its client may be another node."""
 
 _RESOLVER, _DNS_PORT = parse_address(limits.DNS_ADDRESS, "resolver"), (53).to_bytes(2, "big")
+_METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
 
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 """Maps of the node: to the router of the port's network, by port, and by address and port."""
@@ -167,7 +168,13 @@ def node_ruleset(family: Family) -> Ruleset:
 
 
 def router_ruleset(
-    subnets: Sequence[Subnet], gateway: bytes, uplink_address: bytes, *, internal: bool, underlay: bytes = b""
+    subnets: Sequence[Subnet],
+    gateway: bytes,
+    uplink_address: bytes,
+    *,
+    internal: bool,
+    underlay: bytes = b"",
+    cloud_metadata: bool = False,
 ) -> Ruleset:
     """A router's table: balancing, hairpin, egress; with ``underlay``, this node's address there, the mesh."""
     family = family_of(gateway)
@@ -205,7 +212,13 @@ def router_ruleset(
     if family is IPV6:
         from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
         honest_sources = (_rule(*from_tasks, x.has_no_way_back(R0), x.drop()),)
-    egress = (_rule(*to_uplink, x.is_new_connection(R0), x.reject_prohibited(family)),) if internal else ()
+    refuse = (x.is_new_connection(R0), x.reject_prohibited(family))
+    egress = [_rule(*to_uplink, *refuse)] if internal else []
+    egress += [
+        _rule(x.destination_address(family, R0), x.equals(R0, address), *refuse)
+        for address in _METADATA
+        if family_of(address) is family and not cloud_metadata
+    ]
     # Raw sockets can send packets that belong to no connection. These skip NAT and all rules about new connections.
     drop_untracked = _rule(*to_uplink, x.has_no_connection(R0), x.drop())
     return Ruleset(

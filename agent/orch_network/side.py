@@ -65,6 +65,7 @@ class Side:
         self.node_name = b""
         self._what = f"balance network {network.name}"
         self._internal = network.internal
+        self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
 
     def update_subnets(self, network: Network) -> None:
@@ -83,7 +84,12 @@ class Side:
     def ruleset(self) -> Ruleset:
         """The constant rules."""
         return router_ruleset(
-            self.subnets, self.gateway, self.uplink_address, internal=self._internal, underlay=self.node_name
+            self.subnets,
+            self.gateway,
+            self.uplink_address,
+            internal=self._internal,
+            underlay=self.node_name,
+            cloud_metadata=self._cloud_metadata,
         )
 
     def open(self, nftables: Nftables) -> None:

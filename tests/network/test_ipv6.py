@@ -271,3 +271,18 @@ def test_forwarding_keeps_the_default_route_of_the_host(lab: Lab, net: NetworkCl
     net.network_set(DUAL)
     assert tool(lab.node_path, "sysctl", "-n", "net.ipv6.conf.all.forwarding").strip() == "1"
     assert tool(lab.node_path, "sysctl", "-n", "net.ipv6.conf.out0.accept_ra").strip() == "2"
+
+
+def test_cloud_metadata_is_blocked_unless_the_network_allows_it(lab: Lab, dual: NetworkClient) -> None:
+    """Only the node and tasks of a network with the option reach a decoy metadata service, in both families."""
+    dual.network_set(replace(DUAL, id="open", name="open", cloud_metadata=True))
+    blocked = dual.attach(both("a", 5))
+    allowed = dual.attach(Task("b", (TaskAddress("open", "10.0.1.9", "fd00:1::9"),), "open"))
+    # The lab's only default routes end in the client's namespace, which has no way out.
+    lab.serve(lab.client_path, "decoy", 80)
+    for address in ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254"):
+        tool(lab.client_path, "ip", "addr", "add", address, "dev", "lo")
+        assert ask(lab.node_path, address, 80)["name"] == "decoy"
+        assert ask(allowed, address, 80)["name"] == "decoy"
+        with pytest.raises(OSError, match=r"No route to host|Permission denied|unreachable"):
+            ask(blocked, address, 80)
