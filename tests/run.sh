@@ -10,7 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 unset ORCH_VENV
 
-unprivileged=(tests/unit tests/simulation tests/mutation)
+unprivileged=(tests/unit tests/simulation tests/mutation tests/fuzz)
 privileged=(tests/runtime tests/runtime_images tests/network tests/cluster tests/faults tests/guest)
 all_folders=("${unprivileged[@]}" "${privileged[@]}")
 marks=(-m "not long")

@@ -14,11 +14,11 @@ def signal_number(text: str) -> int:
         InvalidConfig: there is none of that name.
     """
     name = text.upper().removeprefix("SIG")
-    if text.isdigit():
+    if text.isdecimal():
         number = int(text)
-    elif name.startswith("RTMIN+") and name[6:].isdigit():
+    elif name.startswith("RTMIN+") and name[6:].isdecimal():
         number = _signal.SIGRTMIN + int(name[6:])
-    elif name.startswith("RTMAX-") and name[6:].isdigit():
+    elif name.startswith("RTMAX-") and name[6:].isdecimal():
         number = _signal.SIGRTMAX - int(name[6:])
     else:
         found = getattr(_signal, f"SIG{name}", None) if name.isalnum() else None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_proto import defaults
+from orch_proto.decimals import is_decimal
 from orch_rpc.errors import InvalidArgument
 
 _LONGEST: Final = 253 + 6  # a host name (RFC 1035, 2.3.4), a colon and a port
@@ -63,7 +64,7 @@ def parse_address(text: str, what: str = "the address of a manager") -> Address:
         raise InvalidArgument(f"cannot use {what} {text!r}", "it names no host", todo)
     if not port:
         return Address(host)
-    number = int(port) if port.isdecimal() and port.isascii() else 0
+    number = int(port) if is_decimal(port) else 0
     if not 0 < number <= _LAST_PORT - defaults.JOIN_PORT_OFFSET:
         why = f"{port!r} is no port between 1 and {_LAST_PORT - defaults.JOIN_PORT_OFFSET}"
         raise InvalidArgument(f"cannot use {what} {text!r}", why, todo)

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -27,6 +27,16 @@ _NODE_DOMAIN: Final = "orch"
 _STACK_PREFIX_URI: Final = "orch://stack-prefix/"
 _MAX_PEM_BYTES: Final = 64 * 1024  # a bundle of dozens of certificates; more comes from nobody honest
 _CURVE: Final = ec.SECP256R1
+#: What the library raises for malformed certificates and requests.
+_MALFORMED: Final = (
+    ValueError,
+    TypeError,
+    KeyError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
 
 
 class CertificateRole(StrEnum):
@@ -137,7 +147,7 @@ def _load_request(request_pem: bytes) -> x509.CertificateSigningRequest:
     try:
         request = x509.load_pem_x509_csr(request_pem)
         signed = request.is_signature_valid
-    except (ValueError, TypeError) as error:
+    except _MALFORMED as error:
         raise InvalidArgument(what, "the request is no certificate signing request in PEM format") from error
     key = request.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, _CURVE):
@@ -340,7 +350,7 @@ def parse_all(bundle_pem: bytes) -> list[x509.Certificate]:
     try:
         found = x509.load_pem_x509_certificates(bundle_pem)
         keys = [certificate.public_key() for certificate in found]
-    except (ValueError, TypeError) as error:
+    except _MALFORMED as error:
         raise InvalidArgument(what, "the text holds none in PEM format") from error
     if not all(isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _CURVE) for key in keys):
         raise InvalidArgument(what, "its key is no EC key on the curve P-256")

@@ -17,6 +17,7 @@ from orch_agent.images.extract import Extractor
 from orch_agent.images.limits import UnpackLimits
 from orch_agent.images.merged import Attributes, LayerWriter, MergedTree, PathProblem
 from orch_agent.images.tarstream import TarStream
+from orch_proto.decimals import is_decimal
 
 _ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
 
@@ -112,7 +113,7 @@ def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackL
 
 def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
     """The id of a name and its primary group; a number stands for itself (and its group)."""
-    if name.isdigit() and len(name) < 11:
+    if is_decimal(name) and len(name) < 11:
         return int(name), int(name)
     try:
         node = tree.lookup(file)
@@ -131,6 +132,11 @@ def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
 def _line_of(lines: Sequence[str], name: str) -> list[str] | None:
     for line in lines:
         fields = line.split(":")
-        if fields[0] == name and len(fields) >= 4 and fields[2].isdigit() and (fields[3].isdigit() or len(fields) == 4):
+        if (
+            fields[0] == name
+            and len(fields) >= 4
+            and is_decimal(fields[2])
+            and (is_decimal(fields[3]) or len(fields) == 4)
+        ):
             return fields
     return None

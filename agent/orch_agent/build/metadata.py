@@ -8,6 +8,7 @@ from orch_agent.build.errors import DockerfileError
 from orch_agent.build.expand import ExpansionError, expand
 from orch_agent.build.parser import Instruction, json_list
 from orch_agent.images.model import HealthCheck, ImageConfig
+from orch_proto.decimals import is_decimal
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.signals import signal_number
 
@@ -175,7 +176,7 @@ def _healthcheck(config: ImageConfig, instruction: Instruction, _word: _Word, fa
         if flag != "retries"
     }
     retries = instruction.flags.get("retries")
-    if retries is not None and not (retries.isdigit() and 0 < int(retries) < 1000):
+    if retries is not None and not (is_decimal(retries) and 0 < int(retries) < 1000):
         raise fail(f"HEALTHCHECK --retries={retries} is not a number from 1 to 999")
     return replace(config, healthcheck=HealthCheck(test=test, retries=int(retries) if retries else None, **times))
 

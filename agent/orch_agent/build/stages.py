@@ -9,6 +9,7 @@ from orch_agent.build.expand import ExpansionError, expand
 from orch_agent.build.parser import Dockerfile, Instruction
 from orch_agent.images.errors import InvalidReference
 from orch_agent.images.host_platform import parse_platform
+from orch_proto.decimals import is_decimal
 
 SCRATCH = "scratch"
 STAGES_MAX = 500
@@ -59,7 +60,7 @@ class Plan:
     @staticmethod
     def _find(name: str, stages: Sequence[Stage]) -> Stage | None:
         for stage in reversed(stages):
-            if (stage.name and stage.name == name.lower()) or (name.isdigit() and int(name) == stage.index):
+            if (stage.name and stage.name == name.lower()) or (is_decimal(name) and int(name) == stage.index):
                 return stage
         return None
 

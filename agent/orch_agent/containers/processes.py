@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from orch_proto import node_pb2 as calls
+from orch_proto.decimals import is_decimal
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import open_in_root
 
@@ -64,7 +65,7 @@ def user_names(container_pid: int) -> dict[int, str]:
     names: dict[int, str] = {}
     for line in text.splitlines():
         fields = line.split(":")
-        if len(fields) > 2 and fields[2].isdigit():
+        if len(fields) > 2 and is_decimal(fields[2]):
             names.setdefault(int(fields[2]), fields[0])
     return names
 

@@ -59,7 +59,7 @@ def container_config(
     config["process"]["noNewPrivileges"] = not spec.privileges.allow_new_privileges
     config["process"]["terminal"] = spec.tty
     config["process"]["rlimits"] = rlimits(spec.ulimits)
-    config["process"]["user"]["additionalGids"] = [int(group) for group in spec.groups if group.isdigit()]
+    config["process"]["user"]["additionalGids"] = [int(group) for group in spec.groups if group.isdecimal()]
     if spec.HasField("oom_score_adj"):
         config["process"]["oomScoreAdj"] = spec.oom_score_adj
     config["annotations"] = dict(spec.oci_annotations)

@@ -179,7 +179,7 @@ def _write_data(folder: Path, name: str, file: types.FileTarget, data: bytes) ->
 def _number(text: str, what: str) -> int:
     if text == "":
         return 0
-    if not text.isdigit():
+    if not text.isdecimal():
         raise TaskFailure(
             f"{what} {text!r} of a secret or config is no number; use a numeric id", types.FAILURE_REASON_DEPENDENCY
         )

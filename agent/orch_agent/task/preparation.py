@@ -115,7 +115,7 @@ def parse_size(text: str) -> int:
     """
     units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
     digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
-    if unit not in units or not digits.replace(".", "", 1).isdigit():
+    if unit not in units or not digits.replace(".", "", 1).isdecimal():
         raise ValueError(f"{text!r} is no size; write a number with k, m or g")
     return int(float(digits) * units[unit])
 
@@ -408,7 +408,7 @@ class Preparation:
                 user=user_of(spec, image),
                 init=spec.init,
                 stdin=spec.open_stdin,
-                groups=tuple(group for group in spec.groups if not group.isdigit()),
+                groups=tuple(group for group in spec.groups if not group.isdecimal()),
             ),
             health=plan_health(spec.healthcheck, image.healthcheck, image.shell),
             stop_signal=stop_signal(task, image),

@@ -10,6 +10,7 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.network_options import ENCRYPTED_OPTION, MTU_OPTION
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.verbs import Verb
+from orch_proto.decimals import is_decimal
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Network, IPv6Network
@@ -118,7 +119,7 @@ def _take_mtu(options: dict[str, str]) -> int:
     if not found:
         return 0
     least, most = defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX
-    if not found[0].isdigit() or not least <= int(found[0]) <= most:
+    if not is_decimal(found[0]) or not least <= int(found[0]) <= most:
         raise UsageError(f"{found[0]!r} is no MTU", f"it has {least} to {most} bytes", "write --opt mtu=1400")
     return int(found[0])
 

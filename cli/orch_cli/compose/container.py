@@ -27,6 +27,7 @@ from orch_cli.compose.short_forms import (
 )
 from orch_cli.compose.view import View
 from orch_proto import placeholders
+from orch_proto.decimals import is_decimal
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HealthConfig, HostEntry, Privileges, Ulimit
 from orch_proto.ulimits import ULIMITS
@@ -222,7 +223,7 @@ def _stop_signal(service: View) -> str:
     text = service.text("stop_signal")
     if text is None:
         return ""
-    if text.isdigit() and 1 <= int(text) <= 64:
+    if is_decimal(text) and 1 <= int(text) <= 64:
         return text
     name = text.upper() if text.upper().startswith("SIG") else "SIG" + text.upper()
     known = set(signal.Signals.__members__)

@@ -11,6 +11,7 @@ from orch_cli.compose.nodes import ScalarNode
 from orch_cli.compose.report import nearest
 from orch_cli.compose.view import View, variable_hint
 from orch_proto import defaults
+from orch_proto.decimals import is_decimal
 from orch_proto.platforms import normal_architecture
 from orch_proto.specs_pb2 import ReplicatedJobMode, ReplicatedMode, ServiceMode
 from orch_proto.types_pb2 import (
@@ -172,7 +173,7 @@ def _cpu_time(service: View, key: str) -> int:
     node = service.scalar(key)
     if node is None:
         return 0
-    if isinstance(node.value, int) or node.text.isdigit():
+    if isinstance(node.value, int) or is_decimal(node.text):
         return service.integer(key, 1000, 1_000_000_000) or 0
     return (service.duration_ms(key, 1) or 0) * 1000
 
@@ -234,7 +235,7 @@ def _old_restart(service: View) -> RestartPolicy | None:
     if node.value is False:
         return RestartPolicy(condition=RESTART_CONDITION_NONE)
     word, colon, count = node.text.partition(":")
-    if word not in _RESTART or (colon and (word != "on-failure" or not count.isdigit())):
+    if word not in _RESTART or (colon and (word != "on-failure" or not is_decimal(count))):
         known = ("no", "always", "unless-stopped", "on-failure", "on-failure:3")
         service.error("restart", f"{node.text!r} is not known", f"known: {', '.join(known)}", nearest(node.text, known))
         return None

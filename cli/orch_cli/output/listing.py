@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
+from orch_proto.decimals import is_decimal
 
 if TYPE_CHECKING:
     import argparse
@@ -109,7 +110,7 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[s
 
 def natural_key(text: str) -> list[tuple[int, int, str]]:
     """Sorts ``a2`` before ``a10``."""
-    return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in re.split(r"(\d+)", text) if part]
+    return [(0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part]
 
 
 def short_id(identifier: str, *, full: bool = False) -> str:

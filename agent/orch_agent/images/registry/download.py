@@ -24,6 +24,7 @@ from orch_agent.images.registry.client import RegistryClient
 from orch_agent.images.registry.errors import RegistryUnreachable
 from orch_agent.images.registry.manifests import Descriptor
 from orch_agent.images.registry.pace import TooSlow, steadily
+from orch_proto.decimals import is_decimal
 
 #: Connections in a row that break off without bringing a byte.
 ATTEMPTS = 5
@@ -169,7 +170,7 @@ class Downloads:
 def _check_length(answer: urllib3.BaseHTTPResponse, wanted: Descriptor, offset: int) -> None:
     """A blob that cannot have the size its manifest says is refused at once, not asked for again and again."""
     length = answer.headers.get("Content-Length", "")
-    if length.isdigit() and offset + int(length) != wanted.size_bytes:
+    if is_decimal(length) and offset + int(length) != wanted.size_bytes:
         raise DigestMismatch(
             f"the registry has {offset + int(length)} bytes as {wanted.digest[:19]}, where the image's manifest says "
             f"{wanted.size_bytes}; push the image again"

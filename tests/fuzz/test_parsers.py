@@ -1,0 +1,66 @@
+"""Every parser of foreign input either accepts it or raises its documented error, in bounded CPU time."""
+
+import os
+import signal
+import traceback
+from random import Random
+
+import pytest
+
+from fuzz.mutator import encode, mutate
+from fuzz.targets import TARGETS
+
+# The library warns about some malformed certificates, and the suite would turn that into an exception.
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+CPU_LIMIT_S = 3
+LONG_FACTOR = 20
+
+
+class CpuLimitExceeded(BaseException):
+    """Not an Exception, so that no parser catches it."""
+
+
+def _interrupt(*_: object) -> None:
+    raise CpuLimitExceeded
+
+
+def fuzz(name: str, seed: str, factor: int) -> None:
+    target, random = TARGETS[name], Random(seed)
+    for valid in target.seeds:
+        target.parse(encode(valid))
+    crashes = {}
+    previous = signal.signal(signal.SIGVTALRM, _interrupt)
+    try:
+        for _ in range(target.runs * factor):
+            data = mutate(random.choice(target.seeds), random)
+            signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
+            try:
+                target.parse(data)
+            except target.errors:
+                pass
+            except (Exception, CpuLimitExceeded) as error:
+                frames = traceback.extract_tb(error.__traceback__)
+                own = [frame for frame in frames if "/orch_" in frame.filename] or frames
+                place = f"{own[-1].filename}:{own[-1].lineno} {type(error).__name__}"
+                crashes.setdefault(place, f"{place}: {str(error)!a:.100}\n  input: {data!r:.300}")
+                if isinstance(error, CpuLimitExceeded):
+                    break
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, previous)
+    if crashes:
+        pytest.fail("\n".join([f"ORCH_FUZZ_SEED={seed}", *crashes.values()]), pytrace=False)
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_parser_survives_fixed_mutations(name: str) -> None:
+    """The same inputs in every run."""
+    fuzz(name, "0", 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", TARGETS)
+def test_parser_survives_new_mutations(name: str) -> None:
+    """New inputs in every run. ORCH_FUZZ_SEED repeats a failure."""
+    fuzz(name, os.environ.get("ORCH_FUZZ_SEED") or os.urandom(4).hex(), LONG_FACTOR)
