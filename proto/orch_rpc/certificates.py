@@ -373,7 +373,7 @@ def facts(certificate_pem: bytes) -> CertificateFacts:
             stack_prefix=_stack_prefix(certificate),
         )
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
-    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension) as error:
+    except (*_MALFORMED, x509.ExtensionNotFound) as error:
         raise InvalidArgument(what, "it is none that an orch cluster issues") from error
     return CertificateFacts(
         subject=subject,
