@@ -21,6 +21,7 @@ from orch_agent.image_workers import ImageWorkers
 from orch_proto import defaults, privileges
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
+from orch_proto.build_session import FailureFinder
 from orch_rpc import logs, servers
 
 if TYPE_CHECKING:
@@ -97,9 +98,14 @@ class BuildServer:
 
             passing = asyncio.create_task(pass_on(), name="build-input")
             try:
+                finder = FailureFinder()
                 while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
+                    finder.feed(data)
                     await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(data=data)))
-                await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(result=calls.RelayResult())))
+                outcome = calls.RelayOutput(result=calls.RelayResult())
+                if finder.failure:  # the manager takes the audit record's outcome from this message
+                    outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]
+                await stream.write(dispatcher.RelayUp(output=outcome))
                 await Caller(stream).finish(passing)
             finally:
                 passing.cancel()

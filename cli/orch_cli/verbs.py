@@ -176,6 +176,11 @@ NOUNS: Final[Mapping[str, Noun]] = {
         "orch_cli.commands.volume",
         {"ls": "List volumes", "rm": "Remove volumes, with their data"},
     ),
+    "quota": Noun(
+        "Quotas: limits for the stacks with a name prefix",
+        "orch_cli.commands.quota",
+        {"set": "Create or change a quota", "ls": "List quotas and their usage", "rm": "Remove a quota"},
+    ),
     "cluster": Noun(
         "The cluster itself (alias: swarm)",
         "orch_cli.commands.cluster",

@@ -120,6 +120,24 @@ class Session:
         return taken
 
 
+class FailureFinder:
+    """Finds the FAILURE frame in a node's output, for a relay that passes the bytes on."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        #: The frame's `code` and `message`; empty unless the build has failed.
+        self.failure: dict[str, str] = {}
+
+    def feed(self, data: bytes) -> None:
+        """Takes the next bytes of the stream."""
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= (end := _HEAD_BYTES + int.from_bytes(buffer[1:_HEAD_BYTES], "big")):
+            if buffer[:1] == FAILURE:
+                self.failure = parsed(bytes(buffer[_HEAD_BYTES:end]))
+            del buffer[:end]
+
+
 def parsed(content: bytes) -> Any:
     """JSON that came in a frame.
 

@@ -1214,6 +1214,7 @@ class ClusterInfoResponse(_message.Message):
     LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
     NO_LEADER_FOR_MS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    QUOTA_USAGE_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -1240,6 +1241,8 @@ class ClusterInfoResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"an even number of managers tolerates no more losses than one fewer"."""
 
+    @_builtins.property
+    def quota_usage(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]: ...
     def __init__(
         self,
         *,
@@ -1257,14 +1260,43 @@ class ClusterInfoResponse(_message.Message):
         leader_node_id: _builtins.str = ...,
         no_leader_for_ms: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        quota_usage: _abc.Iterable[Global___QuotaUsage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader_node_id", b"leader_node_id", "members", b"members", "no_leader_for_ms", b"no_leader_for_ms", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader_node_id", b"leader_node_id", "members", b"members", "no_leader_for_ms", b"no_leader_for_ms", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
+
+@_typing.final
+class QuotaUsage(_message.Message):
+    """What the services under a quota request in total."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTA_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    tasks: _builtins.int
+    memory_bytes: _builtins.int
+    @_builtins.property
+    def quota(self) -> _specs_pb2.Quota: ...
+    def __init__(
+        self,
+        *,
+        quota: _specs_pb2.Quota | None = ...,
+        tasks: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["memory_bytes", b"memory_bytes", "quota", b"quota", "tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QuotaUsage: _TypeAlias = QuotaUsage  # noqa: Y015
 
 @_typing.final
 class BackupRequest(_message.Message):

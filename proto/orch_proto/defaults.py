@@ -49,6 +49,7 @@ def _text(group: str, name: str, value: str, reason: str) -> str:
 
 # ---- audit log and quotas --------------------------------------------------------------------------
 _G = "Audit log and quotas"
+QUOTA_CLAIMS_BYTES: Final = _integer(_G, "volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
 AUDIT_FILE_BYTES: Final = _integer(_G, "size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _integer(_G, "audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
 AUDIT_TEXT_CHARACTERS: Final = _integer(_G, "length of an audit field", 400, "count", "limit", "callers choose names")

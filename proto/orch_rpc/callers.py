@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
@@ -16,6 +17,8 @@ from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
 FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
 #: Metadata in which a caller on the unix socket names the user whose lower rights apply to the call.
 ACT_AS_KEY: Final = "orch-act-as-bin"
+#: A valid prefix of stack names, in a certificate or a quota.
+STACK_PREFIX: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.ASCII)
 _MAX_FORWARDED_BYTES: Final = 1024
 _KNOWN_CERTIFICATES: Final = 1024  # parsed once, not for every call
 _TLS_VERSION: Final = b"TLSv1.3"

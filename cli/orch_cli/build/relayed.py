@@ -12,7 +12,7 @@ from orch_cli.build.client import build
 from orch_cli.connection import calling
 from orch_cli.errors import CliError
 from orch_proto import defaults
-from orch_proto.build_session import Session
+from orch_proto.build_session import Session, SessionBroken
 from orch_proto.control_pb2 import SendToNodeRequest, SendToNodeStart
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall, RelayInput
 from orch_rpc.errors import OrchError, from_call_error
@@ -45,8 +45,11 @@ async def build_through_manager(stub: ControlAsyncStub, wished: Build, node: str
     try:
         await asyncio.wait((talking, passing), return_when=asyncio.FIRST_COMPLETED)
         if passing.done() and passing.exception() is not None:
-            with contextlib.suppress(CliError):
+            try:
                 await talking
+            except CliError as error:
+                if not isinstance(error.__cause__, SessionBroken):
+                    raise  # the build's own failure says more than the relay's
             await passing
         # Hanging up before the node has ended the call would record the build as cancelled.
         await asyncio.wait((passing,), timeout=_OUTCOME_WAIT_S)

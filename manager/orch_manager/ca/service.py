@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Cluster, Node, NodeState
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_rpc import logs
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import Caller, CallerKind
+from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind
 from orch_rpc.certificates import (
     CertificateRole,
     Subject,
@@ -36,7 +36,6 @@ from orch_rpc.tokens import parse_token, secrets_match
 _log = logs.get("ca")
 _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
-_STACK_PREFIX: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.ASCII)
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,252})", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"
 _TOKEN_TODO: Final = "print the present one on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
@@ -285,7 +284,7 @@ class CAService(CAServicer):
             raise InvalidArgument(what, "it needs a role", "give --role admin, deploy or read")
         if request.stack_prefix and role is not CertificateRole.USER_DEPLOY:
             raise InvalidArgument(what, "only the role deploy can be limited to stacks", "leave the prefix out")
-        if request.stack_prefix and not _STACK_PREFIX.fullmatch(request.stack_prefix):
+        if request.stack_prefix and not STACK_PREFIX.fullmatch(request.stack_prefix):
             raise InvalidArgument(what, "no stack's name begins so", "use a-z, 0-9, _ and -")
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
         if not 0 < lifetime_ms <= defaults.USER_CERTIFICATE_MAX_LIFETIME_MS:

@@ -13,6 +13,7 @@ from typing import Final
 from orch_manager import tasks as states
 from orch_manager.clock import Clock
 from orch_manager.control.queries import public
+from orch_manager.control.quotas import quota_usage
 from orch_manager.control.unlocking import UnlockKeys
 from orch_manager.forwarding.leader import Leader
 from orch_manager.members import quorum
@@ -24,6 +25,7 @@ from orch_proto.node_status import node_problems, node_status
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_raft.engine import Suffrage
 from orch_rpc import logs
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 
 _log = logs.get("control")
@@ -100,6 +102,7 @@ class ClusterApi:
             raft_term=status.term,
             raft_index=status.applied_index,
             tolerates=quorum.tolerates(each.as_manager for each in members),
+            quota_usage=quota_usage(self._store, current_call().caller.stack_prefix),
             stacks=len(self._store.all(Stack)),
             services=len(self._store.all(Service)),
             node_id=self._node_id,

@@ -18,6 +18,7 @@ from orch_manager.control.network_drivers import refuse_taken_port
 from orch_manager.control.nodes import NodeRules, removal_refusal
 from orch_manager.control.policies import check_policies
 from orch_manager.control.queries import kind_of, label_of, name_of, resolve
+from orch_manager.control.quotas import check_new_quotas, check_quotas
 from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode
 from orch_manager.control.stacks.images import apply_pins, look_up, pins_of
 from orch_manager.control.stacks.ports import check_ports
@@ -128,6 +129,7 @@ class Objects:
             check_hostname(transaction, spec, what)
             _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}))
             item = Service(id=object_id, spec=spec, spec_version=1)
+            check_quotas(transaction, [item], what)
             begin_waiting(item, self._clock.unix_ms())
         elif label in ("secret", "config"):
             item = kind(id=object_id, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
@@ -251,6 +253,8 @@ class Objects:
             )
         if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
             refuse_taken_port(transaction, spec.network.data_path_port, what)
+        if isinstance(item, Cluster):
+            check_new_quotas(transaction, spec.quotas, what)
         if isinstance(item, Node):
             self._nodes.check_update(transaction, item, spec, what)
         if isinstance(item, (Secret, Config)):
@@ -278,6 +282,7 @@ class Objects:
             raise FailedPrecondition(what, why, "deploy the earlier stack file instead")
         _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}, service.id))
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
+        check_quotas(transaction, [edited], what)
         if rollback and not is_job(service):
             edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
             edited.update_status.started_at_unix_ms = self._clock.unix_ms()
@@ -299,7 +304,7 @@ class Objects:
         what = f"cannot scale {names or 'nothing'}"
 
         def write(transaction: Transaction) -> list[str]:
-            scaled = []
+            scaled: dict[str, Service] = {}
             for wish in request.scales:
                 found: Service = resolve(transaction, Service, wish.service)
                 if found.pending_delete:
@@ -317,10 +322,12 @@ class Objects:
                 else:
                     edited.spec.mode.replicated.replicas = wish.replicas
                 _check("service", edited.spec, what)
-                if edited != found:
+                scaled[found.id] = edited
+            check_quotas(transaction, scaled.values(), what)
+            for edited in scaled.values():
+                if edited != transaction.get(Service, edited.id):
                     transaction.update(edited)
-                scaled.append(found.id)
-            return scaled
+            return list(scaled)
 
         with told_as(what):
             ids = await self._store.update(rechecked(request, write), reason="scale")
@@ -391,6 +398,7 @@ def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
     bare.dispatcher.ClearField("heartbeat_period_ms")
     bare.orchestration.ClearField("task_history_limit")
     bare.network.ClearField("data_path_port")
+    bare.ClearField("quotas")
     # That a part is there, with nothing in it, means nothing.
     for part in ("ca", "dispatcher", "orchestration", "network"):
         if not getattr(bare, part).ByteSize():

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from orch_manager import tasks as states
+from orch_manager.quotas import all_quotas
 from orch_manager.scheduler.volumes import local_volumes
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
@@ -68,10 +69,11 @@ class VolumeClaimRecorder:
         by_node: dict[str, list[_Key]] = {}
         for key, node_id in self._pending.items():
             by_node.setdefault(node_id, []).append(key)
+        prefixes = [quota.prefix for quota in all_quotas(workspace)]
         for node in nodes:
             if not self._is_affected(node, in_use, by_node.get(node.id, ())):
                 continue
-            claims = self._updated_claims(node, in_use, by_node.get(node.id, ()))
+            claims = self._updated_claims(node, in_use, by_node.get(node.id, ()), prefixes)
             if claims != list(node.volume_claims):
                 if not workspace.may_touch(Node, node.id):
                     return workspace.now_ms
@@ -90,7 +92,9 @@ class VolumeClaimRecorder:
         _, keys, released = self._indexed[node.id]
         return bool(arriving) or not self._pending.keys().isdisjoint(keys) or not released.isdisjoint(in_use)
 
-    def _updated_claims(self, node: Node, in_use: set[str], arriving: Sequence[_Key]) -> list[VolumeClaim]:
+    def _updated_claims(
+        self, node: Node, in_use: set[str], arriving: Sequence[_Key], prefixes: Sequence[str]
+    ) -> list[VolumeClaim]:
         claims = {(claim.volume, claim.service_name, claim.slot): claim for claim in node.volume_claims}
         moved = {key for key in claims if self._pending.get(key, node.id) != node.id}
         # Once a released volume is in use elsewhere, this copy is stale for every service that shared it.
@@ -105,22 +109,29 @@ class VolumeClaimRecorder:
             # A job has a slot for every completion, and must not use up the node's room for claims.
             if name not in self._jobs or counts[volume, name] <= defaults.JOB_VOLUME_CLAIMS:
                 wanted.append((volume, name, slot))
-        return kept + _fitting_claims(node.id, kept, wanted)
+        return kept + _fitting_claims(node.id, kept, wanted, prefixes)
 
 
-def _fitting_claims(node_id: str, kept: Sequence[VolumeClaim], added: Sequence[_Key]) -> list[VolumeClaim]:
+def _fitting_claims(
+    node_id: str, kept: Sequence[VolumeClaim], added: Sequence[_Key], prefixes: Sequence[str]
+) -> list[VolumeClaim]:
     """Returns the new claims that fit. A node too large for a transaction would block every control loop."""
     by_service: Counter[str] = Counter()
     for claim in kept if added else ():
         by_service[claim.service_name] += claim.ByteSize()
-    free_bytes = defaults.NODE_CLAIMS_BYTES - by_service.total()
+    # By prefix of the service name. The empty prefix stands for the whole node.
+    free_bytes = dict.fromkeys(prefixes, defaults.QUOTA_CLAIMS_BYTES) | {"": defaults.NODE_CLAIMS_BYTES}
+    for prefix in free_bytes:
+        free_bytes[prefix] -= sum(size for name, size in by_service.items() if name.startswith(prefix))
     fitting, refused = [], set()
     for volume, name, slot in added:
         claim = VolumeClaim(volume=volume, service_name=name, slot=slot)
-        if claim.ByteSize() > min(free_bytes, defaults.SERVICE_CLAIMS_BYTES - by_service[name]):
+        shares = {prefix: free for prefix, free in free_bytes.items() if name.startswith(prefix)}
+        if claim.ByteSize() > min(*shares.values(), defaults.SERVICE_CLAIMS_BYTES - by_service[name]):
             refused.add(name)
             continue
-        free_bytes -= claim.ByteSize()
+        for prefix in shares:
+            free_bytes[prefix] -= claim.ByteSize()
         by_service[name] += claim.ByteSize()
         fitting.append(claim)
     for name in sorted(refused):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from orch_manager import tasks as states
 from orch_manager.orchestrator import dependencies, jobs, slots, updating
 from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, SetLimits, SetPlacement, Situation
+from orch_manager.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
@@ -111,7 +112,8 @@ class Orchestrator:
         if service is None:
             return None
         tasks = workspace.find(Task, service_id=service_id)
-        return Situation(service, tasks, _Nodes(workspace), workspace.now_ms, workspace.now_ms - self._leading_for_ms())
+        since_ms, has_quota = workspace.now_ms - self._leading_for_ms(), has_memory_quota(workspace, service)
+        return Situation(service, tasks, _Nodes(workspace), workspace.now_ms, since_ms, has_quota)
 
     def _reconcile(self, workspace: Workspace, service: Service) -> None:
         if service.pending_delete:

@@ -88,6 +88,8 @@ class Situation:
     now_ms: int
     #: When this leader took over. Time before that does not count against a task: it may be a clock difference.
     leading_since_ms: int = 0
+    #: Another memory limit then needs new tasks, because the scheduler enforces the quota.
+    has_memory_quota: bool = False
 
 
 class Slots:

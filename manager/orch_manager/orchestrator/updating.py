@@ -215,8 +215,10 @@ def _any_running(tasks: Iterable[Task]) -> bool:
 def _takes_limits(slots: Slots, task: Task) -> bool:
     """True when a running task needs new limits only, which its node has not refused yet."""
     service = slots.situation.service
+    keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
     return (
         task.status.state == states.RUNNING == task.desired_state
+        and (keeps_memory or not slots.situation.has_memory_quota)
         and task.id not in slots.misplaced
         and service.HasField("previous_spec")
         and task.spec_version == service.previous_spec_version

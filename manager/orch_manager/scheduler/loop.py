@@ -10,11 +10,12 @@ from collections.abc import Callable
 from orch_manager import tasks as states
 from orch_manager.scheduler.nodes import NodeSet
 from orch_manager.scheduler.placing import place
+from orch_manager.scheduler.quotas import within_quotas
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.workspace import Workspace
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto.objects_pb2 import Cluster, Node, Task
 
 
 def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
@@ -49,6 +50,8 @@ class Scheduler:
         """Keeps the count, and wakes the tasks that found no place when room or a node appears."""
         if isinstance(new, Task) or isinstance(old, Task):
             self._observe_task(object_id, old, new if isinstance(new, Task) else None)
+        elif isinstance(new, Cluster):
+            self._retry()  # a quota may have been raised
         elif isinstance(new, Node):
             self._nodes.put_node(new)
             self._retry()
@@ -103,8 +106,9 @@ class Scheduler:
         if not chosen:
             return None
         started = time.perf_counter()
-        outcome = place(chosen, self._nodes, workspace.now_ms)
-        for placement in outcome.placements:
+        admitted, over_quota = within_quotas(workspace, chosen)
+        outcome = place(admitted, self._nodes, workspace.now_ms)
+        for placement in [*outcome.placements, *over_quota]:
             if placement.node_id:
                 edited = workspace.edit(placement.task)
                 edited.node_id = placement.node_id

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from orch_manager.ca.scope import rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
+from orch_manager.control.quotas import check_quotas
 from orch_manager.control.stacks.deploy import Deployer, Deployment
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up, pins_of
@@ -188,7 +189,10 @@ class Stacks:
 
     def _work_out(self, reader: Reader, request: ApplyStackRequest, facts: ImageFacts) -> Deployment:
         now_ms = self._clock.unix_ms()
-        return Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).work_out()
+        deployment = Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).work_out()
+        name = request.spec.name
+        check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
+        return deployment
 
     async def _dry_run(self, deployment: Deployment) -> list[PlacementPlan]:
         services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]

@@ -1,0 +1,98 @@
+"""Refuses requests that exceed a quota. The checks run inside the transaction that writes the change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
+from orch_manager.scheduler.constraints import first_broken
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import Reader
+from orch_proto.control_pb2 import QuotaUsage
+from orch_proto.modes import concurrent_tasks, is_global
+from orch_proto.objects_pb2 import Node, Service
+from orch_proto.specs_pb2 import Quota
+from orch_rpc.callers import STACK_PREFIX
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, PolicyRefusal
+
+_UINT64_MAX: Final = 2**64 - 1
+_SET_A_LIMIT: Final = "deploy it with deploy.resources.limits.memory"
+
+
+def check_quotas(reader: Reader, changed: Iterable[StoreObject], what: str, *, stack: str = "") -> None:
+    """Checks new and changed services against every quota that covers them.
+
+    Args:
+        reader: the state before the change.
+        changed: the objects about to be written.
+        what: what fails, for the message.
+        stack: the name of their stack, if that may not be stored yet.
+
+    Raises:
+        PolicyRefusal: a quota would be exceeded, or a service under a memory quota has no memory limit.
+    """
+    services = [item for item in changed if isinstance(item, Service)]
+    for quota in all_quotas(reader):
+        new = {each.id: each for each in services if (stack or owner_name(reader, each)).startswith(quota.prefix)}
+        if not new:
+            continue
+        if why := _missing_limits(quota, new.values()):
+            raise PolicyRefusal(what, why, _SET_A_LIMIT)
+        old = _covered(reader, quota)
+        if why := excess(quota, _requested(reader, old.values()), _requested(reader, (old | new).values())):
+            raise PolicyRefusal(what, why, "request less (see orch quota ls), or ask an admin to raise the quota")
+
+
+def check_new_quotas(reader: Reader, quotas: Sequence[Quota], what: str) -> None:
+    """Checks the quotas that are about to replace the cluster's.
+
+    Raises:
+        InvalidArgument: a prefix is not valid or occurs twice.
+        FailedPrecondition: existing services exceed a changed quota. Their tasks could not restart under it.
+    """
+    if len({quota.prefix for quota in quotas}) != len(quotas):
+        raise InvalidArgument(what, "a prefix has more than one quota", "keep one quota per prefix")
+    present = all_quotas(reader)
+    for quota in (each for each in quotas if each not in present):
+        if not STACK_PREFIX.fullmatch(quota.prefix):
+            why = f"{quota.prefix!r} is not a valid stack prefix"
+            raise InvalidArgument(what, why, "use lowercase letters, digits, - and _, without a wildcard")
+        services = _covered(reader, quota).values()
+        if why := _missing_limits(quota, services):
+            raise FailedPrecondition(what, why, f"{_SET_A_LIMIT} first")
+        if why := excess(quota, Usage(), _requested(reader, services)):
+            raise FailedPrecondition(what, why, "scale down or remove services first, or choose a higher quota")
+
+
+def quota_usage(reader: Reader, caller_prefix: str) -> list[QuotaUsage]:
+    """Returns the usage of the quotas that can affect stacks with this prefix."""
+    found = []
+    for quota in all_quotas(reader):
+        if quota.prefix.startswith(caller_prefix) or caller_prefix.startswith(quota.prefix):
+            used = _requested(reader, _covered(reader, quota).values())
+            found.append(QuotaUsage(quota=quota, tasks=used.tasks, memory_bytes=min(used.memory_bytes, _UINT64_MAX)))
+    return found
+
+
+def _covered(reader: Reader, quota: Quota) -> dict[str, Service]:
+    return {each.id: each for each in reader.all(Service) if owner_name(reader, each).startswith(quota.prefix)}
+
+
+def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
+    for service in services:
+        if not service.pending_delete and lacks_memory_limit(quota, service.spec.task):
+            name = service.spec.annotations.name
+            return f"service {name} has no memory limit, which the memory quota for {quota.prefix}* requires"
+    return ""
+
+
+def _requested(reader: Reader, services: Iterable[Service]) -> Usage:
+    total = Usage()
+    for service in (each for each in services if not each.pending_delete):
+        tasks = concurrent_tasks(service.spec)
+        if is_global(service):
+            constraints = tuple(service.spec.task.placement.constraints)
+            tasks = sum(not first_broken(constraints, node) for node in reader.all(Node))
+        total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))
+    return total

@@ -1,0 +1,68 @@
+"""The audit log and quotas through the command line."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.playground_driver import Playground, wait_for
+
+
+def records(cluster: Playground, *filters: str, node: int = 1) -> list[dict[str, Any]]:
+    options = (f"--filter={each}" for each in filters)
+    result = cluster.orch("events", "--audit", "--no-follow", "--format=json", *options, node=node)
+    return [json.loads(line) for line in result.stdout.splitlines()]
+
+
+def test_relayed_calls_have_their_real_outcome(playground: Playground, tmp_path: Path) -> None:
+    """A successful import or build is recorded as OK, and a failed build as failed."""
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY root.tar /\n")
+    build = ("build", "--node", playground.node.hostname, "-t", "audited:1", str(tmp_path))
+    assert "cannot build audited:1" in playground.orch(*build, ok=False).stderr
+    with tarfile.open(tmp_path / "root.tar", "w") as archive:
+        archive.add(tmp_path / "Dockerfile", "file")
+    playground.orch(*build)
+    playground.orch("image", "import", str(tmp_path / "root.tar"), "audited:2")
+    outcomes = [each["outcome"] for each in records(playground, "method=SendToNode") if each["outcome"] != "STARTED"]
+    playground.orch("image", "rm", "audited:1", "audited:2")
+    assert outcomes[-3:] == ["FAILED_PRECONDITION", "OK", "OK"]
+
+
+@pytest.mark.long
+def test_any_manager_shows_all_denials(calm: Playground, tmp_path: Path) -> None:
+    """Denials by role, quota, policy and node appear with their original caller, whichever manager recorded them."""
+    follower, other = sorted({1, 2, 3} - {calm.leader()})
+    file, config = str(tmp_path / "dave"), {"ORCH_CONFIG": str(tmp_path / "config")}
+    calm.orch("cluster", "user", "add", "dave", "--role", "deploy", "-o", file)
+    calm.orch("context", "import", "dave", file, env=config)
+    calm.orch("quota", "set", "shop", "--tasks", "1", "--memory", "1G")
+    calm.orch("quota", "set", "shop", "--memory", "unlimited")
+    assert calm.orch("quota", "ls").stdout.splitlines()[1].split() == ["shop", "0", "1", "0B", "unlimited"]
+
+    def refusal(*words: str) -> str:
+        return calm.orch("--host", f"tcp://{calm.place(follower).address}:2377", *words, env=config, ok=False).stderr
+
+    def web(settings: str) -> str:
+        return f"services: {{web: {{image: test:1, {settings}}}}}"
+
+    assert "role admin" in refusal("events", "--audit")
+    assert "role admin" in refusal("quota", "rm", "shop")
+    assert "quota for shop*" in refusal("deploy", "--name", "shop", calm.file(web("deploy: {replicas: 2}")))
+    assert "privileged" in refusal("deploy", "--name", "shop", calm.file(web("privileged: true")))
+    read, _, quota, policy = records(calm, "caller=dave", "decision=denied", node=other)
+    assert read["manager"] == quota["via"] != quota["manager"]
+    assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
+    assert "privileged" in policy["reason"]
+    calm.orch("quota", "rm", "shop")
+
+    calm.deploy("shop", web("user: no-such-user"), "--detach")
+    assert "shop_web" in wait_for(lambda: records(calm, "method=Node/StartTask"), "a rejected task")[0]["object"]
+
+    calm.power_off(follower)
+    partial = calm.orch("events", "--audit", "--no-follow", node=other, ok=False)
+    assert f"manager {calm.place(follower).hostname} does not answer" in partial.stderr
+    assert 'denied Control/ApplyStack FAILED_PRECONDITION caller="user dave (deploy)"' in partial.stdout
