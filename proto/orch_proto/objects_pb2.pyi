@@ -1041,7 +1041,7 @@ class Secret(_message.Message):
     id: _builtins.str
     stack_id: _builtins.str
     content_digest: _builtins.str
-    """SHA-256 of the data, so that a deploy can tell whether it changed."""
+    """No longer set or returned: a digest lets a reader test guesses. State of earlier versions may hold one."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property

@@ -22,6 +22,8 @@ DISK_TYPES: Final = frozenset(
 )
 #: Shown in place of a password.
 REDACTED: Final = "(hidden)"
+#: The names of anonymous volumes begin with this, followed by the id of their task.
+ANONYMOUS_PREFIX: Final = "anon-"
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)
 #: One mount option. CIFS writes a comma inside a password as two commas.
 _OPTION: Final = re.compile(r"[^,](?:,,|[^,])*")

@@ -108,6 +108,7 @@ class WireAgent:
         self.told: asyncio.Event = asyncio.Event()
         self.terms: list[int] = []
         self.acknowledged = 0
+        self.call_kinds: set[str] = set()
         self._channel = unix_channel(socket)
         self.control = ControlStub(self._channel)
         self._relay = RelayStub(self._channel)
@@ -125,6 +126,7 @@ class WireAgent:
             self.terms.append(message.term)
             kind = message.WhichOneof("message")
             if kind == "call":
+                self.call_kinds.add(message.call.WhichOneof("call"))
                 answer = NodeCallResult(call_id=message.call.call_id)
                 if message.call.image_inspect.reference.startswith("absent"):
                     answer.error.code = "NOT_FOUND"

@@ -17,7 +17,7 @@ from orch_agent.volumes import VolumeError, VolumeStore
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.placeholders import NodeFacts, expand
-from orch_proto.volume_drivers import FileSystem, file_system_of
+from orch_proto.volume_drivers import ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import open_in_root
@@ -60,7 +60,7 @@ def anonymous_name(task_id: str, target: str) -> str:
 
 def anonymous_prefix(task_id: str) -> str:
     """What the names of all anonymous volumes of a task begin with."""
-    return f"anon-{task_id}-"
+    return f"{ANONYMOUS_PREFIX}{task_id}-"
 
 
 def mounts_volume(task: objects.Task, volume: str, node: NodeFacts) -> bool:

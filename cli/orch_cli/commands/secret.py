@@ -13,7 +13,6 @@ from orch_cli.verbs import Verb
 SECRETS: Final = Listing(
     columns=(("ID", "ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("CreatedAt", "CREATED"), ("UpdatedAt", "UPDATED")),
     quiet="ID",
-    extra=(("Digest", "DIGEST"),),
 )
 
 

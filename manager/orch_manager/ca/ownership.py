@@ -16,6 +16,7 @@ from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Stack, Task, Volume
 from orch_proto.registries import is_cluster_login
+from orch_proto.volume_drivers import ANONYMOUS_PREFIX
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import PermissionDenied
 
@@ -51,6 +52,8 @@ def owns_name(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
 
 def _covers(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
     if (kind is Network and name == SHARED_NETWORK) or (kind is Secret and is_cluster_login(name)):
+        return False
+    if kind is Volume and name.startswith(ANONYMOUS_PREFIX):
         return False
     # The prefix "team_a" does not cover the stack "team", whose volume "a_data" is named "team_a_data".
     enclosing = (prefix[:index] for index, character in enumerate(prefix) if character == "_")

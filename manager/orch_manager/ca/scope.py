@@ -36,7 +36,7 @@ from orch_proto.specs_pb2 import (
     VolumeSpec,
 )
 from orch_proto.types_pb2 import MountType
-from orch_proto.volume_drivers import file_system_of
+from orch_proto.volume_drivers import ANONYMOUS_PREFIX, file_system_of, is_local_driver
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import NotFound, PermissionDenied
@@ -220,7 +220,8 @@ class StackScope:
         start, placeholder, _ = source.partition("{{")
         names = [source]
         if placeholder:
-            names += [name for name in map(name_of, self._reader.all(Volume)) if name.startswith(start)]
+            known = (ANONYMOUS_PREFIX, *map(name_of, self._reader.all(Volume)))
+            names += [name for name in known if name.startswith(start)]
         self._require_names(prefix, Volume, names)
 
     def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
@@ -278,7 +279,7 @@ def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:
 
 def _check_volume(prefix: str, spec: VolumeSpec) -> None:
     """Applies the limit on file systems to volume objects too, because mounts inherit their options."""
-    if spec.driver_options and spec.driver_options.get("type") != "tmpfs":
+    if spec.driver_options and not (is_local_driver(spec.driver) and spec.driver_options.get("type") == "tmpfs"):
         raise PermissionDenied(
             f"cannot define volume {spec.annotations.name}",
             f"it has driver options, and you are limited to stacks that begin with {prefix!r}",
@@ -286,13 +287,21 @@ def _check_volume(prefix: str, spec: VolumeSpec) -> None:
         )
 
 
-def _powers(container: ContainerSpec) -> Iterable[str]:
-    """What would let a service touch more than its own stack."""
+def _mount_powers(container: ContainerSpec) -> Iterable[str]:
+    """Yields the mounts that can reach data outside the stack."""
     if any(mount.type not in _CONFINED_MOUNTS for mount in container.mounts):
         yield "a bind mount of the node's files"
     for file_system in filter(None, map(file_system_of, container.mounts)):
         if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks
             yield f"a volume of type {file_system.type}"
+    for driver in (mount.volume.driver for mount in container.mounts):
+        if driver.options and not is_local_driver(driver.name):
+            yield f"options for the volume plugin {driver.name}"
+
+
+def _powers(container: ContainerSpec) -> Iterable[str]:
+    """What would let a service touch more than its own stack."""
+    yield from _mount_powers(container)
     if container.cap_add:
         yield "additional capabilities"
     if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):

@@ -131,7 +131,7 @@ class Objects:
             item = Service(id=object_id, spec=spec, spec_version=1)
             check_quotas(transaction, [item], what)
             begin_waiting(item, self._clock.unix_ms())
-        elif label in ("secret", "config"):
+        elif label == "config":
             item = kind(id=object_id, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
         else:
             item = kind(id=object_id, spec=spec)
@@ -239,7 +239,6 @@ class Objects:
             return self._update_service(transaction, item, spec, what, rollback=request.rollback)
         if isinstance(item, Secret) and item.spec.registry and spec.registry == item.spec.registry and spec.data:
             item.spec.CopyFrom(spec)  # a login changes in place, as nothing that runs depends on it
-            item.content_digest = hashlib.sha256(spec.data).hexdigest()
         elif isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
             raise InvalidArgument(what, "its content cannot change, only its labels", "create one of another name")
         if isinstance(item, Network) and _without_labels(item.spec) != _without_labels(spec):

@@ -139,6 +139,7 @@ def public(item: StoreObject) -> Object:
     if isinstance(item, Secret):
         shown = copy_of(item)
         shown.spec.ClearField("data")
+        shown.ClearField("content_digest")  # stored by earlier versions
     elif isinstance(item, Cluster):
         copied = copy_of(item)
         copied.root_ca.ClearField("key_pem")

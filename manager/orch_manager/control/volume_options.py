@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterator, MutableMapping
 from google.protobuf.message import Message
 
 from orch_manager.store.tables import Reader
-from orch_proto.objects_pb2 import Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
-from orch_proto.volume_drivers import is_local_driver, redact
+from orch_proto.volume_drivers import REDACTED, is_local_driver, redact
 
 
 def inherit_drivers(reader: Reader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
@@ -34,6 +34,9 @@ def hide_passwords(item: Message) -> None:
     """Replaces the passwords in all driver options of an object, a specification or a mount, in place."""
     for options in _driver_options(item):
         redact(options)
+    for version in (item.current, *item.history) if isinstance(item, Stack) else ():
+        if any(REDACTED in value for options in _driver_options(version) for value in options.values()):
+            version.source = "# hidden: the file may contain a volume's password"
 
 
 def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:
@@ -52,7 +55,8 @@ def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:
         case Service():
             parts = [item.spec, item.previous_spec]
         case Stack():
-            for version in (item.current, *item.history):
-                parts += [*version.spec.services, *version.spec.volumes]
+            parts = [item.current, *item.history]
+        case StackVersion():
+            parts = [*item.spec.services, *item.spec.volumes]
     for part in parts:
         yield from _driver_options(part)

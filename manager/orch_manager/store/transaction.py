@@ -10,7 +10,7 @@ from typing import cast
 
 from orch_manager.store.errors import AlreadyExists, NameTaken, ObjectMutated, ObjectNotFound, OutOfDate
 from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, StoreObject, T, copy_of, label, wrap
-from orch_manager.store.tables import State, Table
+from orch_manager.store.tables import Reader, Table
 from orch_proto.objects_pb2 import (
     CHANGE_ACTION_CREATE,
     CHANGE_ACTION_DELETE,
@@ -27,7 +27,7 @@ PENDING_VERSION = 2**64 - 1
 class Overlay:
     """Uncommitted objects over the committed state. Every change can be taken back."""
 
-    def __init__(self, base: State) -> None:
+    def __init__(self, base: Reader) -> None:
         self._base = base
         self._tables: dict[AnyKind, Table] = {}
         #: Ids whose truth is in the overlay; absent from its table means removed.

@@ -40,7 +40,9 @@ class EmptyAnswers(grpc.GenericRpcHandler):
         async def single(_request: Any, _context: Any) -> Any:
             return answer()
 
-        async def stream(_request: Any, _context: Any) -> AsyncIterator[Any]:
+        async def stream(requests: Any, _context: Any) -> AsyncIterator[Any]:
+            if method.client_streaming:
+                _ = [each async for each in requests]
             yield answer()
 
         make: Any = {

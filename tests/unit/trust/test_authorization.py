@@ -40,6 +40,7 @@ class Bench:
         self.source = IdentitySource(store_with(folder / "state", self.cluster.manager("manager1")))
         self.socket = folder / "manager.sock"
         self.address = ""
+        self.channels: dict[Callers | Identity, Any] = {}
         self.identities: dict[Callers, Identity] = {
             Callers.MANAGER: self.cluster.manager("manager2"),
             Callers.WORKER: self.cluster.worker("worker1"),
@@ -72,14 +73,15 @@ class Bench:
         return "OK"
 
     async def call(self, who: Callers | Identity, path: str, request: Any = None, metadata: Any = ()) -> None:
-        if who is Callers.LOCAL:
-            channel = unix_channel(self.socket)
-        else:
-            identity = who if isinstance(who, Identity) else self.identities[who]
-            channel = manager_channel(self.address, identity)
-        async with channel:
-            with rpc_errors("call"):
-                await contract.call(channel, path, request, metadata)
+        with rpc_errors("call"):
+            await contract.call(self.channel(who), path, request, metadata)
+
+    def channel(self, who: Callers | Identity) -> Any:
+        """Returns the caller's channel, which stays open until the test ends."""
+        if who not in self.channels:
+            identity = who if isinstance(who, Identity) else self.identities.get(who)
+            self.channels[who] = manager_channel(self.address, identity) if identity else unix_channel(self.socket)
+        return self.channels[who]
 
 
 def with_bench(folder: Path, story: Callable[[Bench], Awaitable[None]]) -> None:
@@ -97,6 +99,8 @@ def with_bench(folder: Path, story: Callable[[Bench], Awaitable[None]]) -> None:
             try:
                 await story(bench)
             finally:
+                for channel in bench.channels.values():
+                    await channel.close()
                 await servers.stop(local, grace_s=0)
 
     asyncio.run(run())

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import contextvars
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from orch_manager.ca.scope import StackScope
+from orch_manager.ca.ownership import hide_other_stacks
+from orch_manager.ca.scope import StackScope, rechecked
+from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay
+from orch_manager.store.transaction import Overlay, Transaction
+from orch_manager.tasks import RUNNING
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack
+from orch_proto.node_pb2 import NodeCallResult
+from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
-from orch_proto.types_pb2 import MountType, ObjectKind
+from orch_proto.types_pb2 import Annotations, MountType, ObjectKind
+from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import PermissionDenied
 
@@ -102,6 +110,17 @@ def test_what_is_not_its_own_is_refused(scope: StackScope, method: str, request_
             "it wants a bind mount of the node's files",
         ),
         (lambda spec: spec.task.container.cap_add.append("SYS_ADMIN"), "additional capabilities"),
+        (lambda spec: spec.task.container.device_cgroup_rules.append("b *:* rwm"), "devices of the node"),
+        (lambda spec: spec.task.container.post_start.add(privileged=True), "a privileged hook"),
+        (lambda spec: setattr(spec.task.container, "oom_score_adj", -1000), "oom_score_adj"),
+        (lambda spec: spec.annotations.labels.update({NAMESPACE_LABEL: "blog"}), "stack blog"),
+        (lambda spec: spec.depends_on.add(service="blog_web"), "service blog_web"),
+        (
+            lambda spec: spec.task.container.mounts.add(
+                type=MountType.MOUNT_TYPE_VOLUME, volume={"driver": {"name": "plugin", "options": {"path": "/"}}}
+            ),
+            "options for the volume plugin",
+        ),
         (lambda spec: spec.task.container.devices.add(), "devices of the node"),
         (lambda spec: setattr(spec.task.container.privileges, "privileged", True), "the privilege privileged"),
         (lambda spec: setattr(spec.task.container.privileges, "seccomp", "unconfined"), "the privilege seccomp"),
@@ -156,3 +175,93 @@ def test_a_chosen_subnet_cannot_block_outside_addresses(subnet: str, *, is_allow
     for method, request in (("ApplyStack", apply), ("Create", create), ("Update", update)):
         with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match=subnet):
             scope(LIMITED, f"Control/{method}", request)
+
+
+def state_with(*items: tuple[Any, str, str]) -> State:
+    """Returns a state with one object for each kind, name and stack name."""
+    state = State()
+    for kind, name, stack in items:
+        item = kind(id=f"id-{name}", stack_id=stack)
+        item.spec.annotations.name = name
+        state.put(item)
+        if stack:
+            state.put(Stack(id=stack, annotations=Annotations(name=stack)))
+    return state
+
+
+@pytest.mark.parametrize(
+    ("prefix", "source"),
+    [
+        ("shop", "shop_orders"),
+        ("shop", 'shop_{{index .Service.Labels "x"}}'),
+        ("shop", "{{.Service.Name}}"),
+        ("bank_", "bank_data"),
+        ("a", "anon-task-0badf00d"),
+        ("a", 'a{{index .Service.Labels "x"}}'),
+    ],
+)
+def test_a_matching_name_does_not_open_a_foreign_volume(prefix: str, source: str) -> None:
+    """Custom names, placeholders, a stack shorter than the prefix and anonymous volumes lead to no foreign data."""
+    request = control.CreateRequest()
+    request.spec.service.annotations.name = f"{prefix}web"
+    request.spec.service.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source=source)
+    scope = StackScope(state_with((Volume, "shop_orders", "bank"), (Service, f"{prefix}web", f"{prefix}1")))
+    with pytest.raises(PermissionDenied, match="cannot access volume"):
+        scope(replace(LIMITED, stack_prefix=prefix), "Control/Create", request)
+
+
+@pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress"), ("log", "login.docker.io")])
+def test_a_matching_name_does_not_open_a_foreign_secret(prefix: str, name: str) -> None:
+    """Another stack's secret and the cluster's registry login can be neither used, defined nor removed."""
+    state = state_with((Secret, "shop_key", "bank"), (Secret, "ingress", ""), (Secret, "login.docker.io", ""))
+    create = control.CreateRequest()
+    create.spec.secret.annotations.name = name
+    for method, request in (
+        ("ApplyStack", apply_request(prefix, service(f"{prefix}_web"), external_secrets=[name])),
+        ("Create", create),
+        ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference=name)),
+    ):
+        with pytest.raises(PermissionDenied, match=name):
+            StackScope(state)(replace(LIMITED, stack_prefix=prefix), f"Control/{method}", request)
+
+
+def test_privileges_that_an_admin_deployed_stay_out_of_reach() -> None:
+    """Neither a rollback nor a command gives the user a privileged container of its own stack."""
+    state, previous = State(), service()
+    previous.task.container.privileges.privileged = True
+    state.put(Service(id="web", spec=service(), previous_spec=previous))
+    state.put(Task(id="t", service_id="web", service_name="shop_web", spec=previous.task, desired_state=RUNNING))
+    for method, request in (
+        ("Update", control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, id="web", rollback=True)),
+        ("Exec", control.ExecRequest(start=control.ExecStart(target="t"))),
+    ):
+        with pytest.raises(PermissionDenied, match="privileged"):
+            StackScope(state)(LIMITED, f"Control/{method}", request)
+
+
+def test_a_reference_is_checked_again_when_it_is_written() -> None:
+    """Once the user's secret "id" is gone, its name is a prefix of a foreign secret's id."""
+    state = Overlay(state_with((Secret, "id", ""), (Secret, "bank_key", "bank")))
+    request = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="id")
+    context = contextvars.copy_context()
+    context.run(calling_as, replace(LIMITED, stack_prefix="id"), "Control/Remove")
+    write = context.run(lambda: rechecked(request, lambda _transaction: "written"))
+    assert write(Transaction(state, 0)) == "written"
+    state.set(Secret, "id-id", None)
+    with pytest.raises(PermissionDenied, match="bank_key"):
+        write(Transaction(state, 0))
+
+
+def test_answers_of_nodes_omit_other_stacks() -> None:
+    """A limited user gets the volumes and statistics of its own stacks only."""
+    state, volumes, stats = State(), NodeCallResult(), NodeCallResult()
+    for name in ("bank_a", "shop_a", "bank_b"):
+        state.put(Task(id=name, service_name=name))
+        volumes.volume_list.volumes.add(name=name)
+        stats.task_stats.stats.add(task_id=name)
+    context = contextvars.copy_context()
+    context.run(calling_as, LIMITED)
+    for result in (volumes, stats):
+        context.run(hide_other_stacks, state, result)
+    assert [each.name for each in volumes.volume_list.volumes] == ["shop_a"]
+    assert [each.task_id for each in stats.task_stats.stats] == ["shop_a"]

@@ -6,6 +6,7 @@ Applying and planning share this, so that a plan never says other than what a de
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -238,10 +239,10 @@ class Deployer:
     def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
         """A secret or config: content never changes; new content is a new object under the name."""
         name = spec.annotations.name
-        digest = hashlib.sha256(spec.data).hexdigest()
+        digest = hashlib.sha256(spec.data).hexdigest() if kind is Config else ""
         present: Any = self._own(kind, name)
-        same = present is not None and present.content_digest == digest and present.spec.templated == spec.templated
-        if same:
+        same = present is not None and hmac.compare_digest(present.spec.data, spec.data)
+        if same and present.spec.templated == spec.templated:
             known[name] = present.id
             if present.spec.annotations != spec.annotations:
                 edited = copy_of(present)

@@ -78,6 +78,7 @@ async def look_up(
     what: str,
     kept: Mapping[str, Pin],
     running: Mapping[str, Pin] | None = None,
+    offline: bool = False,
     login_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
 ) -> ImageFacts:
     """Asks all ready nodes for all images at once.
@@ -89,6 +90,7 @@ async def look_up(
         what: the first part of error messages.
         kept: pins that stand already and need not be asked for.
         running: pins that are gone on with, and told, where a registry does not answer.
+        offline: contact no registry. Its images keep their running pin, or get a placeholder.
         login_for: gives the cluster's login for an image's registry.
 
     Raises:
@@ -113,10 +115,12 @@ async def look_up(
     if never := [reference for reference in missing if policies[reference] == "never"]:
         raise FailedPrecondition(what, f"image {never[0]} is on no node, and its pull_policy is never", _todo(never[0]))
     asked = [reference for reference in wanted if reference in missing or policies[reference] == "always"]
+    remote, unresolved = ([], asked) if offline else (asked, [])
+    facts.pins.update({each: (running or {}).get(each, Pin("(not resolved)")) for each in unresolved})
     answers = await asyncio.gather(
-        *(_ask_registry(calls, reference, what, login_for(reference)) for reference in asked), return_exceptions=True
+        *(_ask_registry(calls, reference, what, login_for(reference)) for reference in remote), return_exceptions=True
     )
-    for reference, answer in zip(asked, answers, strict=True):
+    for reference, answer in zip(remote, answers, strict=True):
         if isinstance(answer, str):
             facts.pins[reference] = Pin(answer)
         elif isinstance(answer, OrchError) and (present := (running or {}).get(reference)):

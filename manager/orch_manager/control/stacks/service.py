@@ -12,6 +12,7 @@ from orch_manager.control.quotas import check_quotas
 from orch_manager.control.stacks.deploy import Deployer, Deployment
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up, pins_of
+from orch_manager.control.stacks.masking import masked
 from orch_manager.control.stacks.ports import new_ports, refuse_taken
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.faults import told_as
@@ -86,21 +87,26 @@ class Stacks:
             applied_index=self._store.index if deployment.changed else 0,
         )
 
-    async def plan(self, request: ApplyStackRequest) -> PlanStackResponse:
+    async def plan(self, request: ApplyStackRequest, *, read_only: bool = False) -> PlanStackResponse:
         """What `apply` would do, and where the new tasks would run.
+
+        Args:
+            request: the wanted stack.
+            read_only: the caller may not deploy, so the plan must reveal nothing that a reader cannot see.
 
         Raises:
             OrchError: as `apply`.
         """
         what = f"cannot plan stack {request.spec.name}"
-        facts = await self._prepare(request, what, unbuilt=request.images_to_build)
+        facts = await self._prepare(request, what, unbuilt=request.images_to_build, read_only=read_only)
         with told_as(what):
             await self._store.read_barrier()
-        deployment = self._work_out(self._store, request, facts)
+        state, request = masked(self._store, request) if read_only else (self._store, request)
+        deployment = self._work_out(state, request, facts)
         stack = next(iter(self._store.find(Stack, name=request.spec.name)), None)
         return PlanStackResponse(
             changes=deployment.changes,
-            placements=await self._dry_run(deployment),
+            placements=await self._dry_run(state, deployment),
             warnings=[*facts.warnings, *deployment.warnings],
             base_version=stack.current.number if stack is not None else 0,
         )
@@ -146,7 +152,9 @@ class Stacks:
 
     # ---- what both do --------------------------------------------------------------------------------
 
-    async def _prepare(self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = ()) -> ImageFacts:
+    async def _prepare(
+        self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
+    ) -> ImageFacts:
         """Validates the stack by itself, tries it out against the present state, asks nodes for images and ports."""
         problems = list(validation.stack(request.spec))
         if problems:
@@ -157,7 +165,8 @@ class Stacks:
         kept = running if request.resolve_image in ("changed", "never") else {}
         kept = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **kept}
         # Refusals that need no image come before a node is asked.
-        self._work_out(self._store, request, ImageFacts(pins=dict(kept)))
+        if not read_only:
+            self._work_out(self._store, request, ImageFacts(pins=dict(kept)))
         containers = [each for service in request.spec.services for each in all_images(service.task.container)]
         # Where services of one image differ, the one that asks for more counts.
         containers.sort(key=lambda one: (one.pull_policy == "always", one.pull_policy != "never"))
@@ -168,8 +177,14 @@ class Stacks:
             what=what,
             kept=kept,
             running=running,
+            offline=read_only,
             login_for=lambda image: login_for(self._store, image, stack=request.spec.name, coming=request.spec.secrets),
         )
+        if read_only:
+            facts.warnings.append(
+                "with the role read, a plan does not compare secrets or passwords, query registries, or test ports"
+            )
+            return facts
         ports = new_ports(self._store, request.spec.services)
         facts.warnings += await refuse_taken(self._calls, ports, what)
         return facts
@@ -194,9 +209,9 @@ class Stacks:
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
         return deployment
 
-    async def _dry_run(self, deployment: Deployment) -> list[PlacementPlan]:
+    async def _dry_run(self, reader: Reader, deployment: Deployment) -> list[PlacementPlan]:
         services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
-        run = DryRun(self._store, [*deployment.creates, *deployment.updates], services, self._clock.unix_ms())
+        run = DryRun(reader, [*deployment.creates, *deployment.updates], services, self._clock.unix_ms())
         for _ in run.steps():
             await asyncio.sleep(0)
         return run.plans()

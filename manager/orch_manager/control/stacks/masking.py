@@ -1,0 +1,31 @@
+"""Hides secret values from a plan, so that "unchanged" never confirms a reader's guess."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from orch_manager.control.queries import label_of, public
+from orch_manager.control.volume_options import hide_passwords
+from orch_manager.store.tables import Reader
+from orch_manager.store.transaction import Overlay
+from orch_proto.control_pb2 import ApplyStackRequest
+from orch_proto.objects_pb2 import Secret, Service, Stack, Task, Volume
+
+
+def masked(reader: Reader, request: ApplyStackRequest) -> tuple[Reader, ApplyStackRequest]:
+    """Returns the state and the request without the secret data and volume passwords that a plan would compare."""
+    items: list[Any] = [*reader.all(Volume)]  # any mount can inherit their options
+    for stack in reader.find(Stack, name=request.spec.name):
+        items += reader.find(Secret, stack_id=stack.id)
+        items += reader.find(Service, stack_id=stack.id)
+        items += reader.find(Task, stack_id=stack.id)
+    state = Overlay(reader)
+    for item in items:
+        state.set(type(item), item.id, getattr(public(item), label_of(type(item))))
+    wanted = ApplyStackRequest()
+    wanted.CopyFrom(request)
+    for secret in wanted.spec.secrets:
+        secret.ClearField("data")
+    for spec in (*wanted.spec.services, *wanted.spec.volumes):
+        hide_passwords(spec)
+    return state, wanted

@@ -1,0 +1,113 @@
+"""What limited users and readers can reach, against a real manager process."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_manager.control.queries import public
+from orch_manager.labels import NAMESPACE_LABEL
+from orch_proto import control_pb2 as control
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Secret
+from orch_rpc.callers import UserRole, act_as
+from orch_rpc.errors import PermissionDenied, rpc_errors
+from simulation.wire_agent import ManagerProcess, web_stack
+from unit.manager.test_manager_process import attached, with_manager
+
+OWNER, OUTSIDER = (act_as("dave", UserRole.DEPLOY, prefix) for prefix in ("shop", "blog"))
+READER = act_as("rita", UserRole.READ)
+
+
+def with_password(password: str) -> control.ApplyStackRequest:
+    spec = web_stack(1)
+    spec.secrets.add(data=password.encode()).annotations.name = "shop_key"
+    options = {"type": "cifs", "device": "//files/share", "o": f"password={password}"}
+    spec.volumes.add(driver_options=options).annotations.name = "shop_data"
+    container = spec.services[0].task.container
+    container.secrets.add(secret_name="shop_key")
+    mount = container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
+    mount.volume.driver.options.update(options)
+    return control.ApplyStackRequest(spec=spec, source=f"driver_opts: {options}")
+
+
+async def drain(stream: Any) -> list[Any]:
+    with rpc_errors():
+        return [message async for message in stream]
+
+
+def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
+    """Objects, changes, logs and commands are available to the stack's owner only."""
+
+    async def story(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent:
+            stub = agent.control
+            watch = stub.Watch(control.WatchRequest(), metadata=OUTSIDER)
+            events = stub.Events(control.EventsRequest(), metadata=OUTSIDER)
+            while (await watch.read()).action != control.WATCH_ACTION_SNAPSHOT_END:
+                pass
+            spec = web_stack(1)
+            spec.services[0].annotations.labels[NAMESPACE_LABEL] = "shop"
+            await stub.ApplyStack(control.ApplyStackRequest(spec=spec), metadata=OWNER)
+            (task,) = await agent.until(1)
+            for kind in (types.OBJECT_KIND_STACK, types.OBJECT_KIND_SERVICE, types.OBJECT_KIND_TASK):
+                assert (await stub.List(control.ListRequest(kind=kind), metadata=OWNER)).objects
+                assert not (await stub.List(control.ListRequest(kind=kind), metadata=OUTSIDER)).objects
+            with pytest.raises(PermissionDenied), rpc_errors():
+                await stub.Get(control.GetRequest(kind=types.OBJECT_KIND_TASK, reference=task.id), metadata=OUTSIDER)
+            for target in ("shop_web", "web", "web.1", "shop_web.1", task.id, task.id[:-1]):
+                assert await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OWNER))
+                with pytest.raises(PermissionDenied):
+                    await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OUTSIDER))
+                start = control.ExecRequest(start=control.ExecStart(target=target))
+                with pytest.raises(PermissionDenied):
+                    await drain(stub.Exec(iter([start]), metadata=OUTSIDER))
+            relayed = control.SendToNodeRequest()
+            relayed.start.call.exec.task_id = task.id
+            with pytest.raises(PermissionDenied):
+                await drain(stub.SendToNode(iter([relayed]), metadata=OUTSIDER))
+            marker = control.CreateRequest()
+            marker.spec.volume.annotations.name = "blog_data"
+            await stub.Create(marker, metadata=OUTSIDER)
+            for stream in (watch, events):
+                while "blog_data" not in (text := str(await stream.read())):
+                    assert "shop" not in text
+                stream.cancel()
+
+    with_manager(tmp_path, story)
+
+
+def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
+    """A right and a wrong guess give the same plan, no digest is shown, and nodes open no port or connection."""
+
+    async def story(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent:
+            stub, right, wrong = agent.control, with_password("hunter2"), with_password("hunter3")
+            for request in (right, wrong):
+                request.spec.services[0].mode.replicated.replicas = 0
+            await stub.ApplyStack(right)
+            assert (await stub.PlanStack(right)).changes != (await stub.PlanStack(wrong)).changes
+            plan = await stub.PlanStack(wrong, metadata=READER)
+            assert plan == await stub.PlanStack(right, metadata=READER)
+            assert {each.change for each in plan.changes} == {control.CHANGE_KIND_NONE}
+            await stub.ApplyStack(wrong)
+            for kind in types.ObjectKind.values()[1:]:
+                shown = str(await stub.List(control.ListRequest(kind=kind), metadata=READER))
+                assert "hunter" not in shown
+                assert hashlib.sha256(b"hunter2").hexdigest()[:8] not in shown
+            assert "ports_try" in agent.call_kinds
+            agent.call_kinds.clear()
+            right.spec.services[0].endpoint.ports[0].published_port = 22
+            right.spec.services[0].task.container.image = "absent.invalid:22/image"
+            await stub.PlanStack(right, metadata=READER)
+            assert agent.call_kinds == {"image_inspect"}
+
+    with_manager(tmp_path, story)
+
+
+def test_a_digest_from_an_earlier_version_is_hidden() -> None:
+    """Secrets that were stored with a digest no longer show it."""
+    assert not public(Secret(content_digest="abc")).secret.content_digest

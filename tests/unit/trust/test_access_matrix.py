@@ -1,0 +1,111 @@
+"""Every kind of node call against every role and scope, and callers that lower their own rights."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_manager.ca.scope import StackScope
+from orch_manager.store.tables import State
+from orch_proto import control_pb2 as control
+from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.node_pb2 import NodeCall, RelayCall
+from orch_proto.node_questions import READ_ONLY_CALLS
+from orch_rpc.access import RULES, Callers
+from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
+from orch_rpc.errors import PermissionDenied, rpc_errors
+from unit.trust.test_authorization import Bench, with_bench
+
+CONTROL = "/orch.v1.Control/"
+#: Written out independently of the table, so that a new kind of call needs a decision here too.
+FOR_LIMITED = {
+    "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_push", "registry_check",
+}  # fmt: skip
+FOR_UNLIMITED = {
+    "image_prune", "image_remove", "image_resolve", "image_save", "image_tag", "network_examine", "ports_try",
+    "volume_remove",
+}  # fmt: skip
+EXPECTED = {
+    **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
+    **dict.fromkeys(FOR_LIMITED, Callers.DEPLOYERS),
+    **dict.fromkeys(FOR_UNLIMITED, Callers.UNLIMITED_DEPLOYERS),
+    "logs": Callers.NOBODY,
+}
+
+
+def node_calls() -> Iterator[tuple[str, Any, Callers]]:
+    """Yields the method, the request and who may send it, for each kind of call in the protocol."""
+    for field in NodeCall.DESCRIPTOR.oneofs_by_name["call"].fields:
+        question = control.CallNodesRequest()
+        getattr(question.call, field.name).SetInParent()
+        yield "CallNodes", question, EXPECTED[field.name]
+    for field in RelayCall.DESCRIPTOR.oneofs_by_name["call"].fields:
+        to_task, to_node = control.ExecRequest(), control.SendToNodeRequest()
+        getattr(to_task.start.task_call, field.name).SetInParent()
+        getattr(to_node.start.call, field.name).SetInParent()
+        names_task = hasattr(getattr(to_node.start.call, field.name), "task_id")
+        yield "Exec", to_task, Callers.DEPLOYERS if names_task else Callers.NOBODY
+        yield "SendToNode", to_node, Callers.NOBODY if names_task else EXPECTED[field.name]
+    yield "CallNodes", control.CallNodesRequest(), Callers.NOBODY
+    yield "SendToNode", control.SendToNodeRequest(start=control.SendToNodeStart()), Callers.NOBODY
+
+
+def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
+    """Direct, forwarded and lowered callers get the same decision, and every denial is audited."""
+
+    async def story(bench: Bench) -> None:
+        routes: list[tuple[Callers, Callers, Any]] = [(who, who, ()) for who in (*bench.identities, Callers.LOCAL)]
+        limited = Caller(CallerKind.USER, "lim", "cluster1", UserRole.DEPLOY, "shop")
+        routes.append((Callers.LIMITED, Callers.MANAGER, limited.to_metadata()))
+        routes.append((Callers.LIMITED, Callers.LOCAL, act_as("lim", UserRole.DEPLOY, "shop")))
+        routes.append((Callers.READ, Callers.LOCAL, act_as("rita", UserRole.READ)))
+        for who, peer, metadata in routes:
+            for method, request, allowed in node_calls():
+                bench.entries.clear()
+                outcome = await bench.tried(peer, CONTROL + method, request, metadata)
+                assert outcome == ("OK" if who & allowed else "PERMISSION_DENIED"), (who, peer, method, request)
+                assert outcome == "OK" or outcome in [entry.outcome for entry in bench.entries]
+
+    with_bench(tmp_path, story)
+
+
+def test_every_method_for_limited_users_has_a_scope_check() -> None:
+    """The published table and the scope checks agree on what a limited user can call."""
+    paths = (path for path, rule in RULES.items() if rule.callers & Callers.LIMITED)
+    assert {path[1:].removeprefix("orch.v1.") for path in paths} == set(StackScope(State())._checks)
+
+
+def test_a_later_message_is_checked_too(tmp_path: Path) -> None:
+    """A permitted first message does not open the stream for other calls."""
+
+    async def story(bench: Bench) -> None:
+        first, second = control.SendToNodeRequest(), control.SendToNodeRequest()
+        first.start.call.image_load.SetInParent()
+        second.start.call.exec.task_id = "any"
+        stream = ControlStub(bench.channel(Callers.DEPLOY)).SendToNode(iter((first, second)))
+        with pytest.raises(PermissionDenied, match="exec"), rpc_errors():
+            _ = [output async for output in stream]
+
+    with_bench(tmp_path, story)
+
+
+def test_acting_as_a_user_never_raises_rights(tmp_path: Path) -> None:
+    """Only the unix socket may name a user. Invalid metadata denies the call instead of leaving it as root's."""
+
+    async def story(bench: Bench) -> None:
+        reader = act_as("rita", UserRole.READ)
+        attempts: list[tuple[Callers, Any]] = [(who, act_as("anna", UserRole.ADMIN)) for who in bench.identities]
+        invalid = (
+            ((ACT_AS_KEY, b"{"),),
+            ((ACT_AS_KEY, Caller(CallerKind.MANAGER, "manager2").to_metadata()[0][1]),),
+            act_as("anna", UserRole.ADMIN, "shop"),
+            reader + act_as("anna", UserRole.ADMIN),
+            reader + LOCAL.to_metadata(),
+        )
+        for who, metadata in (*attempts, *((Callers.LOCAL, each) for each in invalid)):
+            assert await bench.tried(who, CONTROL + "List", metadata=metadata) == "PERMISSION_DENIED"
+
+    with_bench(tmp_path, story)
