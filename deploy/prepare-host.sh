@@ -23,6 +23,7 @@ node_needs=(ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/e
 example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools)
 test_needs=(
   conntrack:conntrack prometheus:prometheus promtool:prometheus newuidmap:uidmap slirp4netns:slirp4netns
+  apparmor_parser:apparmor
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils mkfs.ext4:e2fsprogs debootstrap:debootstrap
 )

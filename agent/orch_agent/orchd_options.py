@@ -19,6 +19,7 @@ from orch_proto.types_pb2 import GenericResource
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
 ALLOW_VARIABLE = "ORCHD_ALLOW"
+USERNS_VARIABLE = "ORCHD_USERNS"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +101,12 @@ def read_options(arguments: list[str]) -> Options:
         f"{ALLOW_VARIABLE} has, with spaces between",
     )
     parser.add_argument(
+        "--userns",
+        action="store_true",
+        help=f"give every task a user namespace by default; `userns: false` then needs {privileges.HOST_USERNS}; "
+        f"also set by {USERNS_VARIABLE}=true",
+    )
+    parser.add_argument(
         "--generic-resource",
         dest="generic_resources",
         action="append",
@@ -124,6 +131,11 @@ def read_options(arguments: list[str]) -> Options:
         values["generic_resources"] = parse_offers(values["generic_resources"])
     except ValueError as error:
         parser.error(str(error))
+    userns = os.environ.get(USERNS_VARIABLE) or "false"
+    if userns not in ("true", "false"):
+        parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
+    if values.pop("userns") or userns == "true":
+        values["allow"] = [*values["allow"], privileges.USERNS_DEFAULT]
     as_root = os.geteuid() == 0
     values["state_dir"] = values["state_dir"] or (Path("/var/lib/orch") if as_root else places.state_dir(os.environ))
     values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else places.run_dir(os.environ))

@@ -8,7 +8,7 @@ only the container's own /etc/passwd can answer.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 
 @dataclass(frozen=True)
@@ -63,6 +63,7 @@ class MountPlan(TypedDict):
     flags: int
     data: str
     attributes: int
+    idmap: bool
     propagation: int
     recursive: bool
     copy: bool
@@ -110,6 +111,13 @@ class FilterPlan(TypedDict):
     flags: int
 
 
+class IdRange(TypedDict):
+    """The host's user and group ids that a user namespace maps its ids 0 to `size` - 1 to."""
+
+    first: int
+    size: int
+
+
 class ProcessPlan(TypedDict):
     """The program and its confinement."""
 
@@ -121,6 +129,8 @@ class ProcessPlan(TypedDict):
     no_new_privileges: bool
     rlimits: list[list[int]]
     seccomp: FilterPlan | None
+    userns: NotRequired[IdRange]
+    apparmor: NotRequired[str]
 
 
 class LimitsPlan(TypedDict, total=False):

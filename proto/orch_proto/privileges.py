@@ -20,12 +20,24 @@ from orch_proto.volume_drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, fil
 PRIVILEGED: Final = "privileged"
 HOST_NETWORK: Final = "host-network"
 SECCOMP: Final = "seccomp"
+APPARMOR: Final = "apparmor"
+#: The default AppArmor profile. Naming it is not a privilege.
+APPARMOR_PROFILE: Final = "orch-default"
+HOST_USERNS: Final = "host-userns"
+#: Reported with the policies of a node that runs with ``--userns``. Other nodes always allow `HOST_USERNS`.
+USERNS_DEFAULT: Final = "userns-default"
 DEVICE_RULES: Final = "device-rules"
 CAPABILITY: Final = "cap:"
 DEVICE: Final = "device:"
 BIND: Final = "bind:"
 #: Words for the node's own namespaces, by their field in NamespaceModes.
-_HOST_NAMESPACES: Final = {"pid": "host-pid", "ipc": "host-ipc", "uts": "host-uts", "cgroup": "host-cgroup"}
+_HOST_NAMESPACES: Final = {
+    "pid": "host-pid",
+    "ipc": "host-ipc",
+    "uts": "host-uts",
+    "cgroup": "host-cgroup",
+    "user": HOST_USERNS,
+}
 #: Capabilities that reach beyond a container's namespaces: to other processes, the kernel, or any file by its handle.
 _LEADING_OUT: Final = frozenset(
     [
@@ -33,7 +45,7 @@ _LEADING_OUT: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
-_PLAIN: Final = frozenset([PRIVILEGED, HOST_NETWORK, SECCOMP, DEVICE_RULES, *_HOST_NAMESPACES.values()])
+_PLAIN: Final = frozenset([PRIVILEGED, HOST_NETWORK, SECCOMP, APPARMOR, DEVICE_RULES, *_HOST_NAMESPACES.values()])
 #: All policies, for people.
 POLICY_WORDS: Final = ", ".join(
     [PRIVILEGED, *sorted(_PLAIN - {PRIVILEGED}), f"{CAPABILITY}SYS_ADMIN", f"{DEVICE}/dev/NAME", f"{BIND}/PATH"]
@@ -61,6 +73,8 @@ def wanted(container: ContainerSpec) -> tuple[str, ...]:
     words += [word for field, word in _HOST_NAMESPACES.items() if getattr(container.namespaces, field) == "host"]
     if container.privileges.seccomp:
         words.append(SECCOMP)
+    if container.privileges.apparmor not in ("", APPARMOR_PROFILE):
+        words.append(APPARMOR)
     added = (name.upper().removeprefix("CAP_") for name in container.cap_add)
     words += [f"{CAPABILITY}{name}" for name in added if name in _LEADING_OUT]
     if container.device_cgroup_rules:
@@ -121,6 +135,8 @@ def check_policy(word: str) -> str:
 
 
 def _allowed(word: str, policies: Collection[str]) -> bool:
+    if word == HOST_USERNS and USERNS_DEFAULT not in policies:
+        return True
     if word in policies or (word.startswith(CAPABILITY) and f"{CAPABILITY}ALL" in policies):
         return True
     kind, _, path = word.partition(":")

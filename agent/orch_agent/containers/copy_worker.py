@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, Any, BinaryIO
 
 from orch_agent.containers import attributes
+from orch_agent.id_ranges import IdShift
 from orch_proto.copy_names import base_name
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import filesystem_magic, open_in_root
@@ -49,6 +50,11 @@ def _resolve(root: int, path: str, flags: int) -> int:
         raise CopyFailedError("FAILED_PRECONDITION", f"{path}: {os.strerror(error.number)}") from error
 
 
+def _id_shift(root: int) -> IdShift:
+    """The owner of a container's root folder always lies in the container's range of ids."""
+    return IdShift.containing(os.fstat(root).st_uid)
+
+
 def _is_kernel_filesystem(descriptor: int) -> bool:
     return filesystem_magic(f"/proc/self/fd/{descriptor}") & 0xFFFFFFFF in _KERNEL_FILESYSTEMS
 
@@ -73,8 +79,9 @@ class _Exactly:
 class Packer:
     """Writes files of the container as a tar."""
 
-    def __init__(self, tar: tarfile.TarFile) -> None:
+    def __init__(self, tar: tarfile.TarFile, shift: IdShift) -> None:
         self._tar = tar
+        self._shift = shift
         self._seen: dict[tuple[int, int], str] = {}
 
     def add(self, descriptor: int, name: str, depth: int = 0) -> None:
@@ -83,9 +90,10 @@ class Packer:
             status = os.fstat(descriptor)
             info = tarfile.TarInfo(name)
             info.mode = stat.S_IMODE(status.st_mode)
-            info.uid, info.gid, info.mtime = status.st_uid, status.st_gid, int(status.st_mtime)
+            info.uid, info.gid = self._shift.to_container(status.st_uid), self._shift.to_container(status.st_gid)
+            info.mtime = int(status.st_mtime)
             if stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode):
-                info.pax_headers = attributes.headers_of(descriptor)
+                info.pax_headers = attributes.headers_of(descriptor, self._shift)
             if stat.S_ISDIR(status.st_mode):
                 info.type = tarfile.DIRTYPE
                 self._tar.addfile(info)
@@ -139,7 +147,7 @@ def copy_out(root: int, wish: dict[str, Any], output: BinaryIO) -> None:
     with tarfile.open(
         fileobj=output, mode="w|", format=tarfile.PAX_FORMAT, bufsize=COPY_BYTES, encoding="utf-8"
     ) as tar:
-        Packer(tar).add(descriptor, base_name(path))
+        Packer(tar, _id_shift(root)).add(descriptor, base_name(path))
 
 
 # ---- in --------------------------------------------------------------------------------------------------------------
@@ -212,6 +220,7 @@ class Unpacker:
     def __init__(self, root: int, where: Destination, *, keep_owners: bool) -> None:
         self._root = root
         self._where = where
+        self._shift = _id_shift(root)
         self._keep_owners = keep_owners
         self._folders: list[tuple[str, tarfile.TarInfo]] = []
         self._skipped_devices: set[str] = set()
@@ -233,7 +242,8 @@ class Unpacker:
                 os.close(descriptor)
 
     def _owner(self, info: tarfile.TarInfo) -> tuple[int, int]:
-        return (info.uid, info.gid) if self._keep_owners else (0, 0)
+        uid, gid = (info.uid, info.gid) if self._keep_owners else (0, 0)
+        return self._shift.to_host(uid), self._shift.to_host(gid)
 
     def _parent(self, path: str) -> tuple[int, str]:
         folder, _, name = path.rstrip("/").rpartition("/")
@@ -268,7 +278,7 @@ class Unpacker:
             return  # GNU tar writes this for a file that is listed twice
         self._make_parents(path)
         if self._where.in_place and info.isreg():
-            _fill(_open_over(self._root, path), tar.extractfile(info))
+            _fill(_open_over(self._root, path), tar.extractfile(info), self._shift)
             return
         if info.isdir():
             self._place_folder(path, info)
@@ -280,7 +290,7 @@ class Unpacker:
                 descriptor = os.open(
                     name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=parent
                 )
-                _fill(descriptor, tar.extractfile(info), owner=self._owner(info), info=info)
+                _fill(descriptor, tar.extractfile(info), self._shift, owner=self._owner(info), info=info)
             elif info.issym():
                 os.symlink(info.linkname, name, dir_fd=parent)
                 os.chown(name, *self._owner(info), dir_fd=parent, follow_symlinks=False)
@@ -288,6 +298,7 @@ class Unpacker:
                 self._link(info, parent, name)
             elif info.isfifo():
                 os.mkfifo(name, info.mode & 0o7777, dir_fd=parent)
+                os.chown(name, *self._owner(info), dir_fd=parent, follow_symlinks=False)
             else:
                 raise CopyFailedError("INVALID_ARGUMENT", f"{info.name}: this type of tar entry is not supported")
         finally:
@@ -308,7 +319,7 @@ class Unpacker:
             try:
                 os.fchown(descriptor, *self._owner(info))
                 os.fchmod(descriptor, info.mode & 0o7777)
-                attributes.set_from(info.pax_headers, descriptor)
+                attributes.set_from(info.pax_headers, descriptor, self._shift)
             finally:
                 os.close(descriptor)
             self._folders.append((path, info))
@@ -344,12 +355,15 @@ def _remove(parent: int, name: str, path: str) -> None:
 def _fill(
     descriptor: int,
     source: IO[bytes] | None,
+    shift: IdShift,
     *,
     owner: tuple[int, int] | None = None,
     info: tarfile.TarInfo | None = None,
 ) -> None:
     with os.fdopen(descriptor, "wb", buffering=0) as file:
         assert source is not None
+        if shift.root and owner is not None:
+            os.fchown(descriptor, *owner)  # at once, so that the container can remove an interrupted copy
         while data := source.read(COPY_BYTES):
             rest = memoryview(data)
             while rest:
@@ -357,7 +371,7 @@ def _fill(
         if owner is not None and info is not None:
             os.fchown(file.fileno(), *owner)
             os.fchmod(file.fileno(), info.mode & 0o7777)
-            attributes.set_from(info.pax_headers, file.fileno())
+            attributes.set_from(info.pax_headers, file.fileno(), shift)
             os.utime(file.fileno(), (info.mtime, info.mtime))
 
 

@@ -7,6 +7,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
+from orch_agent.id_ranges import IdShift
 from orch_proto import node_pb2 as calls
 from orch_proto.decimals import is_decimal
 from orch_runtime.errors import KernelError
@@ -80,7 +81,8 @@ def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.
     status = dict(
         line.split(":\t", 1) for line in (folder / "status").read_text(errors="replace").splitlines() if ":\t" in line
     )
-    uid = int(status["Uid"].split()[1])
+    host_uid = int(status["Uid"].split()[1])
+    uid = IdShift.containing(host_uid).to_container(host_uid)
     arguments = (folder / "cmdline").read_bytes()[:MAX_COMMAND_BYTES].rstrip(b"\0").replace(b"\0", b" ")
     terminal = int(fields[4])
     on_terminal = terminal >> 8 & 0xFFF in _PSEUDO_TERMINAL_MAJORS

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.host_ports import describe, try_ports
+from orch_agent.id_ranges import IdShift
 from orch_agent.images.errors import ImageError, ImageNotFound
 from orch_agent.images.model import ImageConfig, ImageInfo
 from orch_agent.images.selection import select
@@ -22,7 +23,8 @@ from orch_agent.mount_points import MountPoints
 from orch_agent.packets import JsonObject, PacketLink
 from orch_agent.registry_logins import login_of
 from orch_agent.runtime import ContainerRequest
-from orch_agent.task import files, mounts, process
+from orch_agent.task import files, mounts, process, userns
+from orch_agent.task.apparmor import AppArmor
 from orch_agent.task.container_config import container_config, user_of
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.image_platform import task_platform
@@ -69,6 +71,8 @@ class _Files:
     rootfs: OverlayRootfs
     mounts: tuple[mounts.OciMount, ...]
     is_recalled: bool = False
+    id_shift: IdShift | None = None
+    apparmor_profile: str = ""
 
 
 def stop_signal(task: objects.Task, image: ImageConfig) -> int:
@@ -168,6 +172,7 @@ class Preparation:
         self._host_gateway = host_gateway
         self._pull = pull
         self._fetch = fetch
+        self._apparmor = AppArmor()
         self._policies = policies
         self._own_folders = own_folders
 
@@ -324,11 +329,16 @@ class Preparation:
         made = mounts.make_mounts(task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted)
         upper, work = self._snapshots.prepare(task.id)
         write_init_files(upper, lower)
+        if shift := userns.id_shift(task, self._policies):
+            userns.shift_files((bind.source for bind in binds), shift)
+            userns.idmap_mounts(made.mounts, [mounted[mount.target] for mount in image_mounts(task.spec.container)])
         self.log_path(task.id).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
             mounts.with_files(made.mounts, binds),
+            id_shift=shift,
+            apparmor_profile=self._apparmor.profile_for(task.spec.container.privileges),
         )
 
     def _release_files(self, task: objects.Task) -> None:
@@ -396,6 +406,10 @@ class Preparation:
         config = container_config(task, image, arguments, made.mounts, self._node)
         if not made.is_recalled:
             open_up(config, task)
+            if made.id_shift:
+                userns.add_namespace(config, made.id_shift)
+            if made.apparmor_profile:
+                config["process"]["apparmorProfile"] = made.apparmor_profile
             if problem := hostname_problem(config.get("hostname", "")):
                 raise TaskFailure(f"{problem}: give the service a shorter hostname", types.FAILURE_REASON_START)
         return Prepared(

@@ -16,7 +16,7 @@ import marshal
 import os
 import socket
 
-from orch_runtime.child import execute, identity, rootfs, stage, terminal
+from orch_runtime.child import apparmor, execute, identity, rootfs, stage, terminal, userns
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.init import run_init
 from orch_runtime.child.steps import (
@@ -104,7 +104,7 @@ def _report(channel: socket.socket, directory_fd: int, exit_code: int, message: 
 
 
 def _receive_plan(channel: socket.socket) -> tuple[Plan, list[int]]:
-    """Wait for the plan; returns it with [state folder, stdin, stdout, stderr, netns] (-1 where there is none)."""
+    """Wait for the plan; returns it with [state folder, stdin, stdout, stderr, netns, userns, idmap] (-1: none)."""
     data = b""
     for _ in range(2):
         try:
@@ -143,20 +143,33 @@ def _set_oom_score(value: int | None, warnings: list[str]) -> None:
         warnings.append(f"oom_score_adj {value} not set: {error.strerror} (lowering it needs CAP_SYS_RESOURCE)")
 
 
+def _enter_root(prepared: Prepared, plan: Plan, idmap_fd: int) -> None:
+    """Open the sources among the host's mounts, then assemble the container's root and change into it."""
+    ids = plan["process"].get("userns")
+    trees = rootfs.open_bind_sources(plan)
+    if ids:
+        root_tree = userns.open_mapped_rootfs(plan["rootfs"], prepared.base, ids, idmap_fd)
+    else:
+        root_tree = rootfs.open_rootfs(plan["rootfs"], prepared.base)
+    kernel.setns(prepared.own_mounts_fd, kernel.CLONE_NEWNS, "own mounts")
+    set_sysctls(prepared.sysctl_fd, plan["sysctls"])
+    set_names(plan["hostname"], plan["domainname"])
+    if ids:
+        userns.map_mounts(plan, ids, trees, idmap_fd)
+    rootfs.build_root(plan, root_tree, trees)
+
+
 def _become_container(prepared: Prepared, plan: Plan, fds: list[int]) -> None:
-    directory_fd, stdin, stdout, stderr, netns_fd = fds
+    directory_fd, stdin, stdout, stderr, netns_fd, userns_fd, idmap_fd = fds
     warnings: list[str] = []
     process = plan["process"]
     kernel.setns(prepared.host_mounts_fd, kernel.CLONE_NEWNS, "host mounts")
     _set_oom_score(plan["oom_score_adj"], warnings)
     _enter_network(prepared, plan, netns_fd)  # before mounts are made: sysfs shows the network of whoever makes it
-    root_tree = rootfs.open_rootfs(plan["rootfs"], prepared.base)
-    trees = rootfs.open_bind_sources(plan)
-    kernel.setns(prepared.own_mounts_fd, kernel.CLONE_NEWNS, "own mounts")
-    set_sysctls(prepared.sysctl_fd, plan["sysctls"])
-    set_names(plan["hostname"], plan["domainname"])
-    rootfs.build_root(plan, root_tree, trees)
+    apparmor.request_profile(process.get("apparmor"))
+    _enter_root(prepared, plan, idmap_fd)
     uid, gid, groups, home = identity.resolve_user(process["user"])
+    host_uid, host_gid = userns.host_owner(process, uid, gid)
     execute.enter_working_directory(process["cwd"], make=True)
     identity.set_rlimits(process["rlimits"], warnings)
     env = execute.environment(process["env"], home)
@@ -165,13 +178,14 @@ def _become_container(prepared: Prepared, plan: Plan, fds: list[int]) -> None:
     if size is not None:
         master, stdin = terminal.open_terminal(*size)
         terminal.mount_console(stdin)
-        os.fchown(stdin, uid, -1)
+        os.fchown(stdin, host_uid, -1)
         stdout = stderr = stdin
-    execute.set_standard_descriptors([stdin, stdout, stderr], uid, gid)
+    execute.set_standard_descriptors([stdin, stdout, stderr], host_uid, host_gid)
     channel = prepared.channel
     _await_start(channel, directory_fd, warnings, master)
     if not plan["init"]:
         os.setsid()
+    userns.enter(userns_fd, process.get("userns"), groups)
     identity.become(process, uid, gid, groups, prepared.last_capability)
     identity.filter_calls_at_last(process)
 

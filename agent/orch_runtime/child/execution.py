@@ -6,7 +6,7 @@ import json
 import os
 import select
 
-from orch_runtime.child import execute, identity, reaper, terminal
+from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules
 from orch_runtime.errors import KernelError
@@ -59,6 +59,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         # Before any of the container's processes can see us: /proc/PID of ours leads to the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
+        apparmor.request_profile(process.get("apparmor"))
         kernel.setns(pidfd, _NAMESPACES, "container")
         os.umask(0)
         os.setsid()
@@ -66,15 +67,17 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
             reaper.fork_below_reaper()
             os.setsid()
         uid, gid, groups, home = identity.resolve_user(process["user"])
+        host_uid, host_gid = userns.host_owner(process, uid, gid)
         execute.enter_working_directory(process["cwd"], make=False)
         identity.set_rlimits(process["rlimits"], [])
         env = execute.environment(process["env"], home)
         if console >= 0:
             master, slave = terminal.open_terminal(streams["rows"], streams["columns"])
-            terminal.take_control(slave, uid)
+            terminal.take_control(slave, host_uid)
             terminal.hand_over(console, master)
             standard = [slave, slave, slave]
-        execute.set_standard_descriptors(standard, uid, gid)
+        execute.set_standard_descriptors(standard, host_uid, host_gid)
+        userns.enter(pidfd, process.get("userns"), groups)
         identity.become(process, uid, gid, groups, last_capability)
         if is_kept:
             if not os.read(status, 1):

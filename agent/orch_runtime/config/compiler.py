@@ -1,6 +1,6 @@
 """config.json of the OCI runtime specification to a plan, or an error that names the place.
 
-What the runtime does not do is refused, never skipped: hooks, user namespaces, idmapped mounts.
+What the runtime does not do is refused, never skipped: hooks, SELinux labels, shared mount propagation.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ from orch_runtime.config.reader import Reader
 from orch_runtime.config.resources import read_limits
 from orch_runtime.config.seccomp import compile_filter
 from orch_runtime.errors import InvalidConfig
+from orch_runtime.id_maps import read_id_maps
 from orch_runtime.plan import (
     BindRootfs,
     FilterPlan,
+    IdRange,
     LogOptions,
     MountPlan,
     OverlayRootfs,
@@ -92,6 +94,8 @@ def read_process(process: Reader, user: str | None) -> tuple[ProcessPlan, int | 
         "rlimits": read_rlimits(process),
         "seccomp": None,
     }
+    if profile := process.text("apparmorProfile", ""):
+        plan["apparmor"] = profile
     oom_score_adj = process.integer("oomScoreAdj", -1000, 1000) if process.has("oomScoreAdj") else None
     process.finish()
     return plan, oom_score_adj
@@ -110,7 +114,7 @@ def _namespaces(linux: Reader, netns_path: str | None) -> tuple[str, str, list[s
         kind = namespace.text("type")
         path = namespace.text("path", "")
         namespace.finish()
-        if kind not in ("pid", "mount", "uts", "ipc", "cgroup", "network"):
+        if kind not in ("pid", "mount", "uts", "ipc", "cgroup", "network", "user"):
             raise namespace.fail("type", f"{kind!r} namespaces are not supported by this runtime")
         if kind in found:
             raise namespace.fail("type", f"{kind} is given twice")
@@ -119,11 +123,20 @@ def _namespaces(linux: Reader, netns_path: str | None) -> tuple[str, str, list[s
         found[kind] = path
     if "mount" not in found:
         raise linux.fail("namespaces", "must have a mount namespace: this runtime always isolates it")
+    if ("user" in found) != linux.has("uidMappings"):
+        raise linux.fail("namespaces", "a user namespace and uidMappings must be given together")
     shared = [kind for kind in _SHAREABLE if kind not in found]
     path = netns_path or found.get("network", "")
     if path:
         return "path", normal_path(path, "netns_path"), shared
     return ("new" if "network" in found else "host"), "", shared
+
+
+def _id_range(linux: Reader) -> IdRange:
+    users, groups = read_id_maps(linux, "uidMappings"), read_id_maps(linux, "gidMappings")
+    if len(users) != 1 or users != groups or users[0].inside != 0:
+        raise linux.fail("uidMappings", "must be one range that starts at containerID 0 and equals gidMappings")
+    return {"first": users[0].outside, "size": users[0].size}
 
 
 def _check_shared(top: Reader, linux: Reader, shared: list[str]) -> None:
@@ -203,6 +216,10 @@ def compile_config(
     masked, read_only = _paths(linux, "maskedPaths"), _paths(linux, "readonlyPaths")
     resources = linux.reader("resources")
     mounts = [_mount(entry) for entry in top.readers("mounts")]
+    if linux.has("uidMappings"):
+        process["userns"] = _id_range(linux)
+    elif any(mount["idmap"] for mount in mounts):
+        raise top.fail("mounts", "the option ridmap needs a user namespace")
     stages, key, mounts, masked, read_only = split_stage(mounts, masked, read_only)
     if linux.text("rootfsPropagation", "rprivate") not in ("private", "rprivate", "slave", "rslave", ""):
         raise linux.fail("rootfsPropagation", "shared propagation is not supported by this runtime")

@@ -26,8 +26,10 @@ _FLAGS: dict[str, tuple[int, int, bool]] = {
     "relatime": (1 << 21, 0, True),
     "rro": (1, 1, True),
 }
+#: Shifts the owners in a bind mount to the ids of the container's user namespace.
+IDMAP_OPTION = "ridmap"
 _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rslave": 1 << 19}
-_NO_MEANING = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off"}
+_NO_MEANING = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off", IDMAP_OPTION}
 #: Not of the specification: `x-orch.subpath=a/b` of a bind mount takes a part of its source, which may hold links.
 SUBPATH_OPTION = "x-orch.subpath="
 #: Not of the specification: the container gets a private copy of the source, which must be a small regular file.
@@ -61,7 +63,7 @@ def read_mount(reader: Reader) -> MountPlan:
             attributes = attributes | attribute if on else attributes & ~attribute
         elif option in _PROPAGATION:
             propagation = _PROPAGATION[option]
-        elif option in ("shared", "rshared", "unbindable", "runbindable", "idmap", "ridmap", "tmpcopyup"):
+        elif option in ("shared", "rshared", "unbindable", "runbindable", "idmap", "tmpcopyup"):
             raise InvalidConfig(f"{reader.where('options')}[{position}]", f"{option} is not supported by this runtime")
         elif option.startswith(SUBPATH_OPTION):
             subpath = option.removeprefix(SUBPATH_OPTION)
@@ -85,6 +87,7 @@ def read_mount(reader: Reader) -> MountPlan:
         "flags": flags,
         "data": ",".join(data),
         "attributes": attributes,
+        "idmap": bind and IDMAP_OPTION in reader.texts("options", 64),
         "propagation": propagation,
         "recursive": recursive,
         "subpath": subpath,

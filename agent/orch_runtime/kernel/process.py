@@ -6,6 +6,7 @@ import errno
 import fcntl
 import struct
 
+from orch_runtime.errors import KernelError
 from orch_runtime.kernel.calls import (
     SYS_CLONE3,
     SYS_CLOSE_RANGE,
@@ -61,6 +62,8 @@ _unshare = function("unshare", c_int)
 _prctl = function("prctl", c_int, c_ulong, c_ulong, c_ulong, c_ulong)
 _capset = function("capset", c_void_p, c_void_p)
 _capget = function("capget", c_void_p, c_void_p)
+_setfsuid = function("setfsuid", c_uint)
+_setfsgid = function("setfsgid", c_uint)
 _personality = function("personality", c_ulong)
 _fallocate = function("fallocate", c_int, c_int, c_long, c_long)
 _tee = function("tee", c_int, c_int, c_size_t, c_uint, result=c_long)
@@ -180,6 +183,20 @@ def effective_capabilities() -> int:
         raise_errno("capget")
     low, high = struct.unpack_from("=I8xI", data.raw)
     return int(low | high << 32)
+
+
+def create_files_as(owner: int) -> None:
+    """Make `owner` the user and group of new files, and keep the effective capabilities (setfsuid(2)).
+
+    Raises:
+        KernelError: CAP_SETUID or CAP_SETGID is missing.
+    """
+    held = effective_capabilities()
+    for call in (_setfsgid, _setfsuid):
+        call(owner)
+        if call(owner) & 0xFFFFFFFF != owner:  # it returns the previous id and never an error
+            raise KernelError("setfsuid", errno.EPERM, f"{owner} (needs CAP_SETUID and CAP_SETGID)")
+    set_capabilities(held, held, 0)
 
 
 def set_ambient(mask: int) -> None:

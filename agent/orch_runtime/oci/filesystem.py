@@ -63,7 +63,7 @@ def open_bind(mount: OciMount, spec: ContainerSpec) -> int:
     """Open a bind mount's source as a detached tree, with its owners mapped where that is asked for."""
     tree = _bind_tree(mount)
     if mount.idmap:
-        from orch_runtime.oci.id_maps import open_mapped_namespace  # noqa: PLC0415 -- hardly any mount asks for it
+        from orch_runtime.id_maps import open_mapped_namespace  # noqa: PLC0415 -- hardly any mount asks for it
 
         users, groups = mount.uid_maps or spec.uid_maps, mount.gid_maps or spec.gid_maps
         if not users:
@@ -94,7 +94,7 @@ def open_ahead(spec: ContainerSpec) -> dict[int, int]:
 
 def _open_dev(mount: OciMount, spec: ContainerSpec) -> int:
     """Make the /dev of a container with a user namespace, with its devices: inside, the kernel makes none."""
-    from orch_runtime.oci.id_maps import outside_id  # noqa: PLC0415 -- most containers have the host's users
+    from orch_runtime.id_maps import outside_id  # noqa: PLC0415 -- most containers have the host's users
 
     tree = mounts.detached_filesystem(
         "tmpfs", [("source", mount.source), *mount.options], mount.set_attributes & ~_NODEV

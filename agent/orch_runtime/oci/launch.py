@@ -179,7 +179,7 @@ class Launcher:
         self.config, self._config_text = read_config(request.config_path)
         self.spec = read_spec(self.config, request.bundle)
         if "user" in self.spec.new_namespaces and not self.spec.uid_maps:
-            from orch_runtime.oci.id_maps import default_maps  # noqa: PLC0415 -- most containers have the host's users
+            from orch_runtime.id_maps import default_maps  # noqa: PLC0415 -- most containers have the host's users
 
             self.spec = replace(self.spec, uid_maps=default_maps("uid_map"), gid_maps=default_maps("gid_map"))
         if not os.path.isdir(self.spec.rootfs):
@@ -321,7 +321,7 @@ class Launcher:
         for tree in ahead.values():
             os.close(tree)
         if "user" in self.spec.new_namespaces:
-            from orch_runtime.oci.id_maps import write_maps  # noqa: PLC0415 -- most containers have the host's users
+            from orch_runtime.id_maps import write_maps  # noqa: PLC0415 -- most containers have the host's users
 
             write_maps(self.pid, self.spec.uid_maps, self.spec.gid_maps)
         _set_oom_score(self.pid, self.spec.process.oom_score_adj)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from orch_runtime.oci.id_maps import IdMap, read_id_maps
+from orch_runtime.id_maps import IdMap, read_id_maps
 from orch_runtime.values import value
 
 TYPE_CHECKING = False

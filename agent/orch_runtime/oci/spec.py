@@ -11,8 +11,8 @@ import posixpath
 from orch_runtime.config.parts import read_devices, read_sysctls
 from orch_runtime.config.reader import Reader
 from orch_runtime.errors import InvalidConfig
+from orch_runtime.id_maps import IdMap, read_id_maps
 from orch_runtime.kernel import process as kernel
-from orch_runtime.oci.id_maps import IdMap, read_id_maps
 from orch_runtime.oci.mount_options import OciMount, read_mount
 from orch_runtime.oci.process_spec import ProcessSpec, read_process_spec
 from orch_runtime.values import replace, value

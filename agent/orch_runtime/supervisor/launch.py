@@ -8,6 +8,7 @@ import resource
 
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import InvalidConfig, KernelError, Refused
+from orch_runtime.id_maps import IdMap, open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
 
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
 
 _KEPT_DESCRIPTORS = 128
+#: Only mapped users can create files in an idmapped mount. This lets the host's root copy files into a container
+#: without CAP_SETUID; it then changes their owner. The container's own namespace does not have this mapping.
+_HOST_ROOT_IN_MOUNTS = IdMap((1 << 31) - 2, 0, 1)
 
 
 def check_plan(plan: object, descriptors: list[int]) -> str:
@@ -70,6 +74,25 @@ def open_netns(plan: Plan) -> int:
         return os.open(plan["netns_path"], os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise KernelError("open network namespace", error.errno or 0, plan["netns_path"]) from error
+
+
+def open_userns(plan: Plan, *more: IdMap) -> int:
+    """Create a user namespace with the container's ids and `more`; -1 when the container has none.
+
+    Raises:
+        Refused: the kernel does not create it.
+    """
+    ids = plan["process"].get("userns")
+    if ids is None:
+        return -1
+    maps = (IdMap(0, ids["first"], ids["size"]), *more)
+    try:
+        return open_mapped_namespace(maps, maps)
+    except KernelError as error:
+        raise Refused(
+            f"cannot create a user namespace ({error}); raise the sysctl user.max_user_namespaces, "
+            "or set `userns: false`"
+        ) from error
 
 
 def refuse_the_last_descriptors() -> None:
@@ -148,6 +171,9 @@ def hand_over(pool: ChildPool, container: Container, plan: Plan, descriptors: li
     try:
         refuse_the_last_descriptors()
         theirs.append(open_netns(plan))
+        theirs.append(open_userns(plan))
+        theirs.append(open_userns(plan, _HOST_ROOT_IN_MOUNTS))
+        namespaces = theirs[-3:]
         child = container.child = pool.take(plan)
         container.cgroup = child.cgroup
         container.pid, container.start_time, container.pidfd = child.pid, child.start_time, child.pidfd
@@ -157,7 +183,7 @@ def hand_over(pool: ChildPool, container: Container, plan: Plan, descriptors: li
         streams, readers, stdin = make_streams(plan, descriptors)
         ours += [*readers, stdin]
         theirs += [fd for fd in streams if fd not in descriptors]
-        given = [directory_fd, *streams, theirs[len(descriptors)]]
+        given = [directory_fd, *streams, *namespaces]
         present = [fd for fd in given if fd >= 0]
         layout = [present.index(fd) if fd >= 0 else -1 for fd in given]
         send_plan(child, marshal.dumps((plan, layout), 2), present)  # type: ignore[arg-type]  # a TypedDict is a dict

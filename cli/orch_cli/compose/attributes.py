@@ -286,6 +286,7 @@ DEPLOY: Final[Table] = {
 X_ORCH: Final[Table] = {
     "volume": yes(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
     "max_concurrent": yes(note="how many tasks of a replicated job run at a time; default: all"),
+    "userns": yes(note="as `userns`, for files that other Compose tools read too"),
     "stop_delay": yes(note="time between leaving the load balancer and the stop signal"),
     "proxy_protocol": yes(note="v1, v2: how tasks are told who calls a published TCP port"),
     "disconnect_grace": yes(note="how long a node may be away before its tasks are replaced"),
@@ -416,7 +417,8 @@ SERVICE: Final[Table] = {
     "security_opt": yes(
         Shape.LIST,
         "no-new-privileges; seccomp=unconfined or seccomp=FILE in Docker's format, on nodes that allow "
-        "it: `orchd --allow seccomp`; apparmor, label: a warning",
+        "it: `orchd --allow seccomp`; apparmor=unconfined or apparmor=PROFILE, on nodes that allow `apparmor`; "
+        "label: a warning",
     ),
     "shm_size": yes(),
     "stdin_open": yes(note="`orch attach` writes to it; without it tasks read from /dev/null"),
@@ -429,7 +431,8 @@ SERVICE: Final[Table] = {
     "ulimits": yes(Shape.PAIRS | Shape.NAMED, "one number or soft and hard; -1: unlimited", ULIMIT),
     "use_api_socket": never("tasks have no access to the control socket"),
     "user": yes(note="uid[:gid] or names of the image"),
-    "userns_mode": warn("tasks share the node's user namespace"),
+    "userns": yes(note="orch's own; true: root in the task is unprivileged on the node; default: the node's setting"),
+    "userns_mode": yes(note="host: as `userns: false`; private, auto: as `userns: true`"),
     "uts": yes(note="host, on nodes that allow it: `orchd --allow host-uts`"),
     "volumes": yes(Shape.LIST | Shape.ENTRIES, children=VOLUME_USE, merge=Merge.BY_TARGET),
     "volumes_from": never(

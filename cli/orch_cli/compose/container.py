@@ -302,7 +302,11 @@ def _privileges(service: View, project: Project) -> Privileges | None:
             if value not in ("", "true", "false"):
                 service.error("security_opt", f"{word!r} cannot be read", "no-new-privileges takes true or false")
             result.allow_new_privileges = value == "false"
-        elif name in ("apparmor", "label", "systempaths"):
+        elif name == "apparmor":
+            if not value or not value.isprintable():
+                service.error("security_opt", f"{word!r} names no profile", "apparmor takes a name or unconfined")
+            result.apparmor = value
+        elif name in ("label", "systempaths"):
             service.warn("security_opt", f"{word!r} has no effect", "orch sets no such profile")
         elif name == "seccomp" and value == "unconfined":
             result.seccomp = "unconfined"

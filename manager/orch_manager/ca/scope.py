@@ -25,6 +25,7 @@ from orch_manager.store.transaction import Transaction
 from orch_proto import control_pb2 as control
 from orch_proto.network_needs import DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.privileges import APPARMOR_PROFILE
 from orch_proto.specs_pb2 import (
     ConfigSpec,
     ContainerSpec,
@@ -312,7 +313,7 @@ def _powers(container: ContainerSpec) -> Iterable[str]:
         yield "devices of the node"
     for field, value in container.privileges.ListFields():
         # A setuid program gains nothing that `user: root` would not give.
-        if value and field.name != "allow_new_privileges":
+        if value and field.name != "allow_new_privileges" and (field.name, value) != ("apparmor", APPARMOR_PROFILE):
             yield f"the privilege {field.name}"
     for field, value in container.namespaces.ListFields():
         if value not in ("private", "none"):

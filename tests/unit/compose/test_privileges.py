@@ -23,3 +23,20 @@ def test_privileges_are_carried() -> None:
 def test_invalid_device_permissions_are_refused() -> None:
     """Permissions other than r, w and m are an error."""
     assert len(service_problems("devices: ['/dev/a:/dev/b:x']")) == 1
+
+
+def test_user_namespace_settings() -> None:
+    """All spellings mean the same, opting out is a privilege, and contradictions are errors."""
+    for text in ("userns: true", "x-orch: {userns: true}", "userns_mode: auto"):
+        assert container(text).namespaces.user == "private"
+        assert len(service_problems(f"{text}\nprivileged: true")) == 1
+    for text in ("userns: false", "userns_mode: host"):
+        assert privileges.wanted(container(text)) == ("host-userns",)
+    assert len(service_problems("userns: true\nuserns_mode: host")) == 1
+
+
+def test_another_apparmor_profile_is_a_privilege() -> None:
+    """Only the default profile needs no permission."""
+    assert privileges.wanted(container("security_opt: [apparmor=unconfined]")) == ("apparmor",)
+    assert privileges.wanted(container("security_opt: ['apparmor:mine']")) == ("apparmor",)
+    assert privileges.wanted(container("security_opt: [apparmor=orch-default]")) == ()

@@ -1,0 +1,113 @@
+"""The default AppArmor profile, and the choice of a task's profile."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import threading
+from pathlib import Path
+
+from orch_agent.errors import TaskFailure
+from orch_proto import types_pb2 as types
+from orch_proto.privileges import APPARMOR_PROFILE
+from orch_rpc import logs
+from orch_runtime.kernel.user_namespace import in_user_namespace
+
+log = logs.get("task")
+
+_PARSER_TIMEOUT_S = 60
+
+#: In the syntax of apparmor.d(5). It includes no files, because they differ between distributions.
+PROFILE_TEXT = f"""
+profile {APPARMOR_PROFILE} flags=(attach_disconnected, mediate_deleted) {{
+  # Namespaces, the capability sets and seccomp limit these.
+  capability,
+  file,
+  network,
+  unix,
+  signal,
+
+  # The node may inspect a task. A task may inspect only other confined processes.
+  ptrace (readby, tracedby),
+  ptrace (read, trace) peer={APPARMOR_PROFILE},
+
+  # Masks and read-only mounts stay in place, even with CAP_SYS_ADMIN.
+  deny mount,
+  deny umount,
+  deny pivot_root,
+
+  # Kernel memory, and settings that affect the whole node.
+  deny /proc/{{kcore,kmsg,sysrq-trigger}} rw,
+  deny /proc/{{acpi,bus,driver,fs,irq,scsi}}/** w,
+  deny /proc/sys/{{abi,debug,dev,fs,kernel,user,vm}}/** w,
+  deny /sys/{{block,bus,class,dev,devices,kernel,module,power}}/** w,
+  deny /sys/{{firmware,kernel/debug,kernel/security,kernel/tracing}}/** rw,
+}}
+"""
+
+
+def find_parser() -> str | None:
+    """Returns the path of apparmor_parser, if it is installed."""
+    return shutil.which("apparmor_parser", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/sbin"]))
+
+
+def _is_enabled() -> bool:
+    try:
+        return Path("/sys/module/apparmor/parameters/enabled").read_bytes().startswith(b"Y")
+    except OSError:
+        return False
+
+
+def _load_default() -> str:
+    """Loads or replaces the default profile; returns why that failed, or an empty string."""
+    if in_user_namespace():
+        return "a rootless node cannot load profiles"
+    if (parser := find_parser()) is None:
+        return "apparmor_parser is missing; install the apparmor package and restart orchd"
+    try:
+        result = subprocess.run(
+            [parser, "--replace", "--skip-cache"],
+            input=PROFILE_TEXT,
+            capture_output=True,
+            text=True,
+            timeout=_PARSER_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    return f"apparmor_parser failed: {result.stderr.strip()}" if result.returncode else ""
+
+
+class AppArmor:
+    """Chooses profiles, and loads the default one for the first task that needs it. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._is_enabled = _is_enabled()
+        self._lock = threading.Lock()
+        self._load_error: str | None = None
+
+    def profile_for(self, privileges: types.Privileges) -> str:
+        """Returns the name of a task's profile, or an empty string for none. May block.
+
+        Raises:
+            TaskFailure: the task names a profile that this node cannot apply.
+        """
+        name = privileges.apparmor
+        if name == "unconfined" or (privileges.privileged and not name):
+            return ""
+        if not self._is_enabled:
+            problem = "this node's kernel runs without AppArmor; enable it, or remove the option from security_opt"
+        else:
+            problem = self._ensure_default() if name in ("", APPARMOR_PROFILE) else ""
+        if problem and name:
+            raise TaskFailure(f"cannot apply the AppArmor profile {name}: {problem}", types.FAILURE_REASON_START)
+        return "" if problem else name or APPARMOR_PROFILE
+
+    def _ensure_default(self) -> str:
+        with self._lock:
+            if self._load_error is None:
+                self._load_error = _load_default()
+                if self._load_error:
+                    log.warning("apparmor.profile_not_loaded", why=self._load_error)
+            return self._load_error

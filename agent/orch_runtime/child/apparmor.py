@@ -1,0 +1,29 @@
+"""Applies an AppArmor profile, which takes effect at the next execve."""
+
+from __future__ import annotations
+
+import os
+
+from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import KernelError
+from orch_runtime.kernel import mounts
+
+
+def request_profile(name: str | None) -> None:
+    """Confine the next program that this process or a fork of it executes. Call this while /proc is the host's.
+
+    Raises:
+        SetupFailed: the kernel has no AppArmor, or no such profile.
+    """
+    if not name:
+        return
+    proc_fd = mounts.open_proc(".")
+    try:
+        mounts.write_proc(proc_fd, "self/attr/apparmor/exec", f"exec {name}")
+    except (KernelError, OSError) as error:
+        raise SetupFailed(
+            f"cannot apply the AppArmor profile {name}: it is not loaded, or AppArmor is disabled; "
+            "load it on this node with `apparmor_parser --replace FILE`"
+        ) from error
+    finally:
+        os.close(proc_fd)

@@ -1,0 +1,144 @@
+"""Sets up a container that has a user namespace (docs/decisions/0032-user-namespaces.md).
+
+The child does all setup as the host's root and enters the user namespace last. Idmapped mounts shift file owners, so
+layers and volumes keep their owners on disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+
+from orch_runtime.child.failure import SetupFailed
+from orch_runtime.child.rootfs import open_rootfs
+from orch_runtime.child.stage import stage_directory
+from orch_runtime.errors import KernelError
+from orch_runtime.kernel import mounts
+from orch_runtime.kernel import process as kernel
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from orch_runtime.plan import IdRange, MountPlan, Plan, ProcessPlan, RootfsPlan
+
+
+def host_id(ids: IdRange, inside: int) -> int:
+    """Return the host's id for a user or group id of the container.
+
+    Raises:
+        SetupFailed: the id is not mapped.
+    """
+    if not 0 <= inside < ids["size"]:
+        raise SetupFailed(f"id {inside} is outside the user namespace; use user and group ids below {ids['size']}")
+    return ids["first"] + inside
+
+
+def host_owner(process: ProcessPlan, uid: int, gid: int) -> tuple[int, int]:
+    """Return the program's user and group as the host sees them."""
+    ids = process.get("userns")
+    return (host_id(ids, uid), host_id(ids, gid)) if ids else (uid, gid)
+
+
+def _map_tree(tree: int, namespace_fd: int, what: str) -> None:
+    try:
+        mounts.map_mount_ids(tree, namespace_fd, recursive=True, name=what)
+    except KernelError as error:
+        raise SetupFailed(
+            f"cannot use {what} in a user namespace: its file system, or one mounted below it, does not support "
+            f"idmapped mounts ({os.strerror(error.number)}); move it to ext4, XFS or Btrfs, or set `userns: false`"
+        ) from error
+
+
+def open_mapped_rootfs(rootfs: RootfsPlan, base: str, ids: IdRange, namespace_fd: int) -> int:
+    """Return the idmapped root file system as a detached tree. From here on, new files belong to the container's root.
+
+    Raises:
+        SetupFailed: the kernel or a file system does not support this.
+    """
+    _map_layers(rootfs, namespace_fd)
+    kernel.create_files_as(ids["first"])
+    try:
+        return open_rootfs(rootfs, base)
+    except KernelError as error:
+        if error.number != errno.EINVAL:
+            raise
+        raise SetupFailed(
+            f"cannot mount the image in a user namespace ({error}): idmapped layers need Linux 5.19; "
+            "upgrade the kernel, or set `userns: false`"
+        ) from error
+
+
+def _map_layers(rootfs: RootfsPlan, namespace_fd: int) -> None:
+    """Enter a temporary mount namespace in which the folders of the root file system are idmapped.
+
+    An overlay cannot be idmapped itself, and before Linux 6.15 its layers must be attached mounts.
+    """
+    kernel.unshare(kernel.CLONE_NEWNS)
+    mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
+    if rootfs["kind"] == "bind":
+        paths = {rootfs["path"]}
+    else:
+        # overlayfs needs its upper and work folders on one mount.
+        paths = {os.path.commonpath([rootfs["upper"], rootfs["work"]]), *rootfs["lower"]}
+    trees = {path: mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE) for path in sorted(paths)}
+    for path, tree in trees.items():
+        _map_tree(tree, namespace_fd, f"the layer {path}")
+        place = os.open(path, os.O_PATH)
+        mounts.move_mount_fd(tree, place, path)
+        os.close(place)
+        os.close(tree)
+
+
+def _shifted_options(mount: MountPlan, ids: IdRange) -> list[list[str]]:
+    return [
+        [key, str(host_id(ids, int(value))) if key in ("uid", "gid") and value.isdigit() else value]
+        for key, value in mount["options"]
+    ]
+
+
+def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) -> None:
+    """Shift the owners of bind sources, staged mounts, and the plan's remaining mounts and devices.
+
+    Call this in the staging mount namespace, before the root is assembled. Closes `namespace_fd`.
+    """
+    for mount, tree in zip(plan["mounts"], trees, strict=True):
+        mount["options"] = _shifted_options(mount, ids)
+        if mount["idmap"]:
+            _map_tree(tree, namespace_fd, f"{mount['source']} (mounted at {mount['target']})")
+    os.close(namespace_fd)
+    for device in plan["devices"]:
+        device[4:] = [host_id(ids, owner) for owner in device[4:]]
+    for index, stage in enumerate(plan["stage"]):
+        for mount in stage["mounts"]:
+            _shift_staged(mount, stage_directory(index) + mount["target"].removeprefix(stage["target"]), ids)
+
+
+def _shift_staged(mount: MountPlan, place: str, ids: IdRange) -> None:
+    """Hand over a mount that a pooled child made before it knew the container's ids."""
+    if mount["kind"] == "devpts":
+        data = ",".join(f"{key}={value}" if value else key for key, value in _shifted_options(mount, ids))
+        mounts.mount("", place, "", mounts.MS_REMOUNT | mount["flags"], data)
+    elif mount["kind"] == "tmpfs" and not mount["flags"] & mounts.MS_RDONLY:
+        device = os.stat(place).st_dev
+        for name in (".", *os.listdir(place)):
+            status = os.lstat(f"{place}/{name}")
+            if status.st_dev == device:
+                os.lchown(f"{place}/{name}", host_id(ids, status.st_uid), host_id(ids, status.st_gid))
+
+
+def enter(fd: int, ids: IdRange | None, groups: list[int]) -> None:
+    """Become root of the user namespace that a namespace file or pidfd refers to; this ends all host privileges.
+
+    Does nothing without `ids`.
+
+    Raises:
+        SetupFailed: one of the program's `groups` is not mapped.
+    """
+    if ids is None:
+        return
+    for group in groups:
+        host_id(ids, group)
+    kernel.setns(fd, kernel.CLONE_NEWUSER, "user namespace")
+    os.close(fd)
+    os.setresgid(0, 0, 0)
+    os.setresuid(0, 0, 0)
+    kernel.prctl(kernel.PR_SET_DUMPABLE, 0)  # a change of user resets it to fs.suid_dumpable

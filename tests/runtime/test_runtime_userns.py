@@ -1,0 +1,49 @@
+"""User namespaces and AppArmor profiles in the supervisor."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_agent.id_ranges import IdShift
+from orch_agent.task.userns import add_namespace
+from orch_runtime.client import RuntimeClient
+from orch_runtime.errors import StartFailed
+from orch_runtime.plan import Plan
+from runtime.runtime_node import RuntimeNode
+
+
+def plan(node: RuntimeNode, script: str, source: Path, *options: str, user: str | None = None) -> Plan:
+    """A container with a user namespace, and with `source` at /mnt."""
+
+    def change(config: dict[str, Any]) -> None:
+        add_namespace(config, IdShift.for_task("task"))
+        config["mounts"].append({"destination": "/mnt", "type": "bind", "source": str(source), "options": [*options]})
+
+    return node.plan(["sh", "-c", script], change=change, user=user)
+
+
+def test_root_owns_only_idmapped_mounts(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
+    """A folder of the host's root that leaks into the container is useless; an idmapped one keeps ids on disk."""
+    script = "touch /mnt/file && chown 7:8 /mnt/file"
+    assert "Permission denied" in node.run_to_end(client, plan(node, script, tmp_path))[1]
+    assert node.run_to_end(client, plan(node, script, tmp_path, "ridmap"))[1] == ""
+    status = (tmp_path / "file").stat()
+    assert (status.st_uid, status.st_gid) == (7, 8)
+
+
+def test_what_cannot_be_mapped_is_explained(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
+    """The start fails for a file system without idmapped mounts, and for a user outside the range."""
+    with pytest.raises(StartFailed, match=r"mounted at /mnt.*does not support idmapped mounts.*userns: false"):
+        node.run_to_end(client, plan(node, "true", Path("/proc/tty"), "ro", "ridmap"))
+    with pytest.raises(StartFailed, match="id 70000 is outside the user namespace"):
+        node.run_to_end(client, plan(node, "true", tmp_path, user="70000"))
+
+
+def test_a_missing_apparmor_profile_fails_the_start(node: RuntimeNode, client: RuntimeClient) -> None:
+    """A container never runs without the profile that it names."""
+    confined = node.plan(["true"], change=lambda config: config["process"].update(apparmorProfile="orch-missing"))
+    with pytest.raises(StartFailed, match="cannot apply the AppArmor profile orch-missing"):
+        node.run_to_end(client, confined)

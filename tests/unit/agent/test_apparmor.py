@@ -1,0 +1,41 @@
+"""The default AppArmor profile, and which profile a task gets."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from orch_agent.errors import TaskFailure
+from orch_agent.task import apparmor
+from orch_proto.types_pb2 import Privileges
+
+
+def test_the_default_profile_compiles() -> None:
+    """The real parser accepts the profile."""
+    parser = apparmor.find_parser()
+    if parser is None:
+        pytest.skip("apparmor_parser is missing (Debian: apparmor)")
+    command = [parser, "--skip-kernel-load", "--skip-cache", "--stdout"]
+    result = subprocess.run(command, input=apparmor.PROFILE_TEXT.encode(), capture_output=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert b"orch-default" in result.stdout
+
+
+def test_tasks_are_confined_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The profile is loaded once, and applies unless the task is privileged or names another."""
+    monkeypatch.setattr(apparmor, "_is_enabled", lambda: True)
+    monkeypatch.setattr(apparmor, "_load_default", [""].pop)
+    choose = apparmor.AppArmor().profile_for
+    assert choose(Privileges()) == choose(Privileges(apparmor="orch-default")) == "orch-default"
+    assert choose(Privileges(privileged=True)) == choose(Privileges(apparmor="unconfined")) == ""
+    assert choose(Privileges(apparmor="mine")) == "mine"
+
+
+def test_a_named_profile_needs_apparmor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without AppArmor, only tasks that name a profile fail."""
+    monkeypatch.setattr(apparmor, "_is_enabled", lambda: False)
+    choose = apparmor.AppArmor().profile_for
+    assert choose(Privileges()) == ""
+    with pytest.raises(TaskFailure, match="runs without AppArmor"):
+        choose(Privileges(apparmor="orch-default"))
