@@ -26,6 +26,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.placeholders import task_name
 from orch_proto.version import VERSION
 from orch_rpc import logs
+from orch_rpc.connection_limits import ConnectionLimiter
 from orch_runtime.protocol import ContainerStats
 
 log = logs.get("metrics")
@@ -189,7 +190,7 @@ class NodeCollector(Collector):
 
 
 def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
-    """Serves /metrics at ``host:port`` in a thread; returns what stops it.
+    """Serves /metrics at ``host:port`` in a thread; returns what stops it. Call it on the event loop.
 
     Raises:
         OSError: the address cannot be listened on.
@@ -198,6 +199,15 @@ def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
     registry.register(collector)
     host, _, port = address.rpartition(":")
     server, thread = start_http_server(int(port), host.strip("[]") or "127.0.0.1", registry)
+    server.socket.listen()  # The default backlog of 5 is too easy to fill.
+    limiter = ConnectionLimiter(server.server_port)
+
+    def on_accept(request: object, client_address: object) -> bool:
+        del request, client_address
+        limiter.accepted()
+        return True
+
+    server.verify_request = on_accept  # type: ignore[method-assign]
 
     def stop() -> None:
         server.shutdown()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from orch_rpc import logs
+from orch_rpc.connection_limits import ConnectionLimiter
 
 _log = logs.get("metrics")
 _REQUEST_TIMEOUT_S: Final = 10.0
@@ -34,7 +36,8 @@ class MetricsServer:
             return
         host, _, port = self._address.rpartition(":")
         try:
-            self._server = await asyncio.start_server(self._serve, host.strip("[]"), int(port), limit=16 * 1024)
+            serve = partial(self._serve, ConnectionLimiter(int(port)))
+            self._server = await asyncio.start_server(serve, host.strip("[]"), int(port), limit=16 * 1024)
         except (OSError, ValueError) as error:
             _log.error("metrics are not served", address=self._address, reason=error)
 
@@ -43,7 +46,10 @@ class MetricsServer:
         if self._server is not None:
             self._server.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(
+        self, limiter: ConnectionLimiter, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        limiter.accepted()
         try:
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 request = (await reader.readline()).decode("latin-1").split(" ")
@@ -52,7 +58,8 @@ class MetricsServer:
                     name, colon, value = (await reader.readline()).decode("latin-1").partition(":")
                     if not colon:
                         break
-                    headers[name.strip().lower()] = value.strip()
+                    if name.strip().lower() == "accept":
+                        headers["accept"] = value.strip()
                 writer.write(self._answer(request, headers))
                 await writer.drain()
         except (TimeoutError, OSError, ValueError, asyncio.LimitOverrunError) as error:

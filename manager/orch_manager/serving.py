@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,8 @@ import grpc.aio
 from orch_proto import defaults
 from orch_rpc import logs, servers
 from orch_rpc.addresses import Address
+from orch_rpc.call_limits import CallLimits
+from orch_rpc.connection_limits import ConnectionLimiter
 from orch_rpc.identity import IdentitySource
 from orch_rpc.servers import CallObserver
 from orch_rpc.tls import joining_server_credentials, mutual_server_credentials
@@ -60,6 +63,8 @@ class Servers:
         observer: CallObserver,
     ) -> None:
         self._listening = listening
+        self._connections = ConnectionLimiter(listening.address.port if listening.address is not None else 0)
+        interceptors = [CallLimits(self._connections.authenticated), *interceptors]
         self._main = servers.new_server(observer, interceptors=interceptors)
         all_servicers(self._main)
         self._joining: grpc.aio.Server | None = None
@@ -67,8 +72,8 @@ class Servers:
             self._joining = servers.new_server(
                 observer,
                 interceptors=interceptors,
-                most_calls=defaults.JOIN_CALLS,
-                max_request_bytes=defaults.MESSAGE_BYTES,
+                calls_per_connection=defaults.JOIN_CALLS,
+                max_request_bytes=defaults.SMALL_REQUEST_BYTES,
             )
             joining_servicers(self._joining)
 
@@ -78,11 +83,15 @@ class Servers:
         Raises:
             OrchError: an address or the socket cannot be used, or there is no identity.
         """
+        # The usual soft limit of 1024 descriptors is below what the connection limits allow.
+        hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         address, identity = self._listening.address, self._listening.identity
         if address is not None and identity is not None:
-            servers.bind_tls(self._main, address, mutual_server_credentials(identity))
+            servers.bind_tls(self._main, address, mutual_server_credentials(identity, self._connections.accepted))
         if self._joining is not None and address is not None and identity is not None:
-            await servers.start_on_tls(self._joining, address.for_joining, joining_server_credentials(identity))
+            credentials = joining_server_credentials(identity, ConnectionLimiter(address.for_joining.port).accepted)
+            await servers.start_on_tls(self._joining, address.for_joining, credentials)
         # Last: whoever waits for the socket may use the rest as well.
         await servers.start_on_unix_socket(self._main, self._listening.socket, group=SOCKET_GROUP)
         _log.info("manager serves", socket=self._listening.socket, address=address or "")

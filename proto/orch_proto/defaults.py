@@ -198,7 +198,7 @@ STACK_BYTES: Final = _integer(
     _G, "stack with its configs and secrets", 16 * MIB, "bytes", "limit", "a deploy is one transaction"
 )
 MESSAGE_BYTES: Final = _integer(
-    _G, "gRPC message of Raft, assignments or joining", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's"
+    _G, "gRPC message of Raft or assignments", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's"
 )
 REQUEST_BYTES: Final = _integer(_G, "gRPC request", 20 * MIB, "bytes", "limit", "the largest stack and its source")
 RESPONSE_BYTES: Final = _integer(_G, "gRPC response", 128 * MIB, "bytes", "limit", "plans, and answers of all nodes")
@@ -484,8 +484,48 @@ USER_CERTIFICATE_LIFETIME_MS: Final = _integer(
 USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _integer(
     _G, "longest life of a user's certificate", 31_622_400_000, "ms", "limit", "a year of 366 days"
 )
+CONNECTIONS: Final = _integer(_G, "connections to a gRPC port", 8192, "count", "limit", "also holds during a burst")
+ANONYMOUS_CONNECTIONS: Final = _integer(
+    _G, "unauthenticated connections to a port", 512, "count", "limit", "the busiest addresses lose theirs first"
+)
+ANONYMOUS_CONNECTIONS_PER_ADDRESS: Final = _integer(
+    _G, "unauthenticated connections from one address", 64, "count", "limit", "the oldest are closed"
+)
+ANONYMOUS_CONNECTION_MS: Final = _integer(
+    _G, "lifetime of an unauthenticated connection", 30_000, "ms", "limit", "enough to join or to scrape"
+)
+CONNECTIONS_PER_CERTIFICATE: Final = _integer(
+    _G, "connections of one node or user", 256, "count", "limit", "the oldest are closed"
+)
 JOIN_CALLS: Final = _integer(
-    _G, "calls at once on the joining port", 64, "count", "limit", "strangers can reach it: they share a bounded part"
+    _G, "open calls on a connection to the joining port", 2, "count", "limit", "a joining node needs one"
+)
+CALLS_PER_CERTIFICATE: Final = _integer(
+    _G, "open calls of one worker or user", 1024, "count", "limit", "each exec or log stream is one"
+)
+UPLOADS_PER_CERTIFICATE: Final = _integer(
+    _G, "requests read at once from a worker or user", 4, "count", "limit", "the others wait"
+)
+UPLOAD_TIMEOUT_MS: Final = _integer(
+    _G, "time to send a request", 120_000, "ms", "limit", "the largest stack at 1.5 Mbit/s"
+)
+SMALL_REQUEST_BYTES: Final = _integer(
+    _G, "request of a worker or joining node", 64 * 1024, "bytes", "limit", "a few certificates"
+)
+PEER_CALLS_PER_SECOND: Final = _integer(
+    _G, "calls of a method per second and peer", 2, "count", "limit", "for users, only denied calls count"
+)
+PEER_CALL_BURST: Final = _integer(
+    _G, "burst of calls of a method per peer", 200, "count", "limit", "many nodes can join from one address"
+)
+NODE_WRITE_BYTES_PER_SECOND: Final = _integer(
+    _G, "writes per second caused by a node", 256 * 1024, "bytes", "limit", "task progress is not counted"
+)
+NODE_WRITE_BURST_BYTES: Final = _integer(
+    _G, "burst of writes caused by a node", 32 * MIB, "bytes", "limit", "all statuses after a reconnect"
+)
+LIMIT_REPORT_INTERVAL_MS: Final = _integer(
+    _G, "interval between audit entries about a flood", 10_000, "ms", "limit", "keeps the log readable"
 )
 
 # ---- deploys ---------------------------------------------------------------------------------------

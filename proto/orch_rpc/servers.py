@@ -33,6 +33,7 @@ _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *COMMON_OPTIONS,
     ("grpc.max_send_message_length", defaults.RESPONSE_BYTES),
     ("grpc.so_reuseport", 0),
+    ("grpc.max_allowed_incoming_connections", defaults.CONNECTIONS),
     # Clients keep idle streams alive: their pings are wanted, not an attack.
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -166,7 +167,7 @@ def new_server(
     observer: CallObserver = _ignore_call,
     *,
     interceptors: Sequence[_Interceptor] = (),
-    most_calls: int | None = None,
+    calls_per_connection: int | None = None,
     max_request_bytes: int = defaults.REQUEST_BYTES,
 ) -> grpc.aio.Server:
     """A server with orch's options and error mapping; add servicers, then `start_on_unix_socket` or `start_on_tls`.
@@ -174,13 +175,13 @@ def new_server(
     Args:
         observer: told of each call.
         interceptors: what else stands before the servicers; their `OrchError`s are mapped too.
-        most_calls: calls that it serves at once; more are refused.
+        calls_per_connection: how many calls a connection may have open; clients queue the rest.
         max_request_bytes: the largest message that it accepts.
     """
+    streams = [("grpc.max_concurrent_streams", calls_per_connection)] if calls_per_connection else []
     return grpc.aio.server(
         interceptors=[ErrorInterceptor(observer), *interceptors],
-        options=[*_SERVER_OPTIONS, ("grpc.max_receive_message_length", max_request_bytes)],
-        maximum_concurrent_rpcs=most_calls,
+        options=[*_SERVER_OPTIONS, *streams, ("grpc.max_receive_message_length", max_request_bytes)],
     )
 
 

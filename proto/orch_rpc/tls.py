@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
 from typing import Any, Final
 
 import grpc
@@ -35,13 +36,16 @@ def _server_configuration(identity: Identity, *, check_clients: bool) -> Any:
     return grpc.ssl_server_certificate_configuration([pair], identity.roots_pem if check_clients else None)
 
 
-def _server_credentials(source: IdentitySource, *, check_clients: bool) -> grpc.ServerCredentials:
+def _server_credentials(
+    source: IdentitySource, on_accept: Callable[[], None], *, check_clients: bool
+) -> grpc.ServerCredentials:
     served = source.current()
     configuration = _server_configuration(served, check_clients=check_clients)
 
     def fetch() -> Any:
         """Called by grpc, on a thread of its own, before each handshake; None: as before."""
         nonlocal served
+        on_accept()
         try:
             now = source.current()
         except OrchError:
@@ -54,22 +58,30 @@ def _server_credentials(source: IdentitySource, *, check_clients: bool) -> grpc.
     return grpc.dynamic_ssl_server_credentials(configuration, fetch, require_client_authentication=check_clients)
 
 
-def mutual_server_credentials(source: IdentitySource) -> grpc.ServerCredentials:
+def mutual_server_credentials(
+    source: IdentitySource, on_accept: Callable[[], None] = lambda: None
+) -> grpc.ServerCredentials:
     """For the port of managers and people (2377): a client without a certificate of the cluster is not let in.
 
+    `on_accept` is called on a thread of gRPC for each new connection, before its handshake.
+
     Raises:
         FailedPrecondition: there is no identity.
     """
-    return _server_credentials(source, check_clients=True)
+    return _server_credentials(source, on_accept, check_clients=True)
 
 
-def joining_server_credentials(source: IdentitySource) -> grpc.ServerCredentials:
+def joining_server_credentials(
+    source: IdentitySource, on_accept: Callable[[], None] = lambda: None
+) -> grpc.ServerCredentials:
     """For the port of those who join (2378): the manager shows its certificate, the client shows none.
 
+    `on_accept` is called on a thread of gRPC for each new connection, before its handshake.
+
     Raises:
         FailedPrecondition: there is no identity.
     """
-    return _server_credentials(source, check_clients=False)
+    return _server_credentials(source, on_accept, check_clients=False)
 
 
 # ---- clients ---------------------------------------------------------------------------------------

@@ -52,9 +52,12 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
         advice = playground.orch("cluster", "restore", backup, node=2).stdout
         (token_command,) = re.findall(r"from: orch (.*)", advice)
         (join_command,) = re.findall(r"orch (cluster join .*)", playground.orch(*token_command.split(), node=2).stdout)
+        refusal = playground.orch(*join_command.split(), node=3, ok=False).stderr
+        assert f"orch node rm --force {before['node-3']}" in refusal
+        playground.orch("node", "rm", "--force", before["node-2"], before["node-3"], node=2)
+        playground.orch("node", "update", "--hostname", "node-2", "node-1", node=2)
         for node in (3, 4):
             playground.orch(*join_command.split(), node=node)
         after = ready_nodes()
         assert after.keys() == {"node-2", "node-3", "node-4"}
         assert after["node-4"] == before["node-4"]
-        playground.orch("node", "rm", "--force", before["node-2"], before["node-3"], node=2)

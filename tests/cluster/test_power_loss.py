@@ -72,5 +72,6 @@ def test_damaged_membership_is_reported_and_the_advice_works(pair: Playground, n
     pair.start(2)
     assert "leave --force" in pair.run_on(2, "orch", "node", "info").stdout
     pair.run_on(2, "orch", "cluster", "leave", "--force")
+    pair.orch("node", "rm", "--force", "node-2")
     token = pair.orch("cluster", "token", "-q", "worker").stdout.strip()
     pair.run_on(2, "orch", "cluster", "join", "--token", token, str(pair.node.address))

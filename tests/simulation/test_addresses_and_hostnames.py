@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from orch_proto.objects_pb2 import Network, Task
+from orch_proto.objects_pb2 import Network, Node, Task
 from orch_rpc.errors import InvalidArgument
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
@@ -42,6 +44,24 @@ def test_long_hostnames_are_refused() -> None:
             with pytest.raises(InvalidArgument, match=r"shop_web: host name 'h.*' is too long"):
                 await cluster.apply(stack(web))
         web.mode.replicated.replicas = 9
+        await cluster.apply(stack(web))
+        await cluster.converge()
+        await cluster.finish()
+
+    run(story())
+
+
+def test_one_long_node_name_does_not_block_a_deploy() -> None:
+    """A host name template is accepted if it fits on some node."""
+
+    async def story() -> None:
+        cluster = SimulatedCluster(7, nodes=2)
+        cluster.agents[1].description.hostname = "h" * 100
+        await cluster.start()
+        await asyncio.sleep(2)
+        assert cluster.store.find(Node, hostname="h" * 100)
+        web = service("web", 1)
+        web.task.container.hostname = "{{.Node.Hostname}}"
         await cluster.apply(stack(web))
         await cluster.converge()
         await cluster.finish()

@@ -11,6 +11,7 @@ from orch_cli.deploy.convergence import is_unplaced
 from orch_manager import tasks as states
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.scheduler.volumes import stays_with_volumes
+from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Task
@@ -233,11 +234,15 @@ async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> Non
 
 @simulated
 async def test_the_advice_uses_the_id_of_a_node_with_an_ambiguous_name(cluster: SimulatedCluster) -> None:
-    """A host that joins again has the name of its old node, so only the id works in a command."""
-    await cluster.stop()
-    for agent in cluster.agents[1:]:
-        agent.description.hostname = "twin"
-    await cluster.start()
+    """State from an older version can have two nodes with one name, so only the id works in a command."""
+
+    def rename(transaction: Transaction) -> None:
+        for agent in cluster.agents[1:]:
+            node = transaction.edit(Node, agent.node_id)
+            node.description.hostname = "twin"
+            transaction.update(node)
+
+    await cluster.store.update(rename, reason="duplicate names")
     await asyncio.sleep(2)
     cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 10)

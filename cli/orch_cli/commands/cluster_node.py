@@ -177,8 +177,8 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
     print(
         "Nodes that know its address come back by themselves; the other managers are workers until they are promoted."
     )
+    print("Remove the nodes that are gone, to free their names: orch node rm --force ID")
     print("On new hosts, and on workers that know another address, run the command from: orch cluster token worker")
-    print("Remove the nodes that are gone: orch node rm --force ID")
     return EXIT_OK
 
 

@@ -176,6 +176,7 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
+    parser.add_argument("--hostname", default="", metavar="NAME", help="rename the node; constraints use the new name")
     _add_force(parser)
 
 
@@ -190,7 +191,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
 
     labels = parse_pairs(arguments.label_add, "label")
-    if not (arguments.availability or labels or arguments.label_rm):
+    if not (arguments.availability or labels or arguments.hostname or arguments.label_rm):
         raise UsageError("nothing to change", "no flag is given", "see `orch node update --help`")
     async with control(arguments.host) as stub:
         await _change(
@@ -200,6 +201,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
             labels,
             arguments.label_rm,
             force=arguments.force,
+            hostname=arguments.hostname,
         )
     print(arguments.reference)
     return EXIT_OK
@@ -219,6 +221,7 @@ async def _change(
     remove: list[str],
     *,
     force: bool,
+    hostname: str = "",
 ) -> None:
     """Reads the node, changes its specification, and writes it with the version that was read."""
     from orch_cli.commands.common import CALL_TIMEOUT_S, note
@@ -232,6 +235,7 @@ async def _change(
         spec = node.spec
         if availability is not None:
             spec.availability = availability
+        spec.annotations.name = hostname or spec.annotations.name
         spec.annotations.labels.update(add)
         for name in remove:
             if name not in spec.annotations.labels:

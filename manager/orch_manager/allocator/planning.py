@@ -54,8 +54,8 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
 def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
     """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
 
-    If routes cover all default pools, the last fallback pool is used despite the routes of workers. Otherwise one
-    compromised worker could prevent all new networks.
+    If routes cover all pools, the routes of workers are ignored; of the default pools, only in the last one. Otherwise
+    one compromised worker could prevent all new networks.
 
     Args:
         reader: the store.
@@ -73,10 +73,9 @@ def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], prefe
     for candidate in range(min(preferred_length or length, length), length + 1):
         with suppress(NoAddress):
             return choose_subnet(pools, candidate, [*used, *routes], hosts)
-    if has_fallback:
-        trusted = nodes_by_route(node for node in reader.all(Node) if node.role == NODE_ROLE_MANAGER)
-        with suppress(NoAddress):
-            return choose_subnet(pools[-1:], length, [*used, *trusted], hosts)
+    trusted = nodes_by_route(node for node in reader.all(Node) if node.role == NODE_ROLE_MANAGER)
+    with suppress(NoAddress):
+        return choose_subnet(pools[-1:] if has_fallback else pools, length, [*used, *trusted], hosts)
     blocked = choose_subnet(pools, length, used, hosts)
     route = next(route for route in routes if route.overlaps(blocked))
     raise NoAddress(

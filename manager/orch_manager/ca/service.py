@@ -9,6 +9,7 @@ from typing import Any, Final
 from orch_manager.ca import roots
 from orch_manager.clock import Clock, IdSource
 from orch_manager.faults import told_as
+from orch_manager.node_names import check_node_name
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
@@ -36,7 +37,6 @@ from orch_rpc.tokens import parse_token, secrets_match
 _log = logs.get("ca")
 _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
-_HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,252})", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"
 _TOKEN_TODO: Final = "print the present one on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
 _USER_ROLES: Final = {
@@ -207,9 +207,9 @@ class CAService(CAServicer):
         known = self._known_node(transaction, cluster, request)
         if known is not None:
             return transaction.edit(Node, known.id)
-        if request.hostname and not _HOST_NAME.fullmatch(request.hostname):
-            raise InvalidArgument("cannot let the node join", "its host name is none", "give orchd a --hostname")
         node = Node(id=self._ids.new(), role=role)
+        if request.hostname:
+            check_node_name(transaction, node.id, request.hostname, "cannot let the node join")
         node.spec.desired_role = role
         node.spec.annotations.name = request.hostname
         node.spec.availability = request.availability or NodeAvailability.NODE_AVAILABILITY_ACTIVE

@@ -1,6 +1,7 @@
 """Refuses services whose host name is too long once its template is expanded.
 
-Nodes check each task again, because a node with a longer name may join later.
+One node with a long name must not block a deploy, so it is enough that the name fits on some node. Nodes check each
+task again.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _SAMPLE_ID = "x" * ID_LENGTH
 
 
 def check_hostname(reader: Reader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
-    """Checks the host name of the highest slot on every node that meets the service's constraints.
+    """Checks that the host name of the highest slot fits on a node that meets the service's constraints.
 
     Args:
         reader: has the nodes.
@@ -48,4 +49,5 @@ def _first_problem(reader: Reader, spec: ServiceSpec) -> str:
     constraints = tuple(spec.task.placement.constraints)
     nodes = [NodeFacts.of(node) for node in reader.all(Node) if not first_broken(constraints, node)]
     names = (expand(spec.task.container.hostname, task, node) for node in nodes or [NodeFacts(_SAMPLE_ID, "x")])
-    return next(filter(None, map(hostname_problem, names)), "")
+    problems = [hostname_problem(name) for name in names]
+    return problems[0] if all(problems) else ""

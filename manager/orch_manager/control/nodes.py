@@ -7,6 +7,7 @@ from typing import Any
 from orch_manager import tasks as states
 from orch_manager.members.changes import Changes
 from orch_manager.members.roles import Roles, is_wanted_manager
+from orch_manager.node_names import check_node_name, rename_notice
 from orch_manager.store.tables import Reader
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
@@ -30,12 +31,19 @@ class NodeRules:
         self._changes = changes
 
     def check_update(self, reader: Reader, node: Node, spec: Any, what: str) -> None:
-        """Refuses a specification; fills in the role that it leaves out.
+        """Refuses a specification; fills in the role and name that it leaves out. A new name renames `node`.
 
         Raises:
-            InvalidArgument: there is no such role.
+            InvalidArgument: there is no such role, or the name is not valid.
+            PermissionDenied: the name belongs to another node.
             FailedPrecondition: the managers that stay would be no quorum.
         """
+        name = spec.annotations.name = spec.annotations.name or node.spec.annotations.name
+        if name != node.spec.annotations.name:
+            check_node_name(reader, node.id, name, what)
+            if node.status.message == rename_notice(node, name):
+                node.status.message = ""
+            node.description.hostname = name
         if not spec.desired_role:
             spec.desired_role = node.spec.desired_role or node.role
         if spec.desired_role not in (NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER):

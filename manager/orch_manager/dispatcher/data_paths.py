@@ -3,28 +3,44 @@
 from __future__ import annotations
 
 import ipaddress
+from functools import lru_cache
 
 from orch_manager.store.tables import Reader
 from orch_proto.objects_pb2 import Node, NodeState
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
-def why_taken(reader: Reader, node_id: str, address: str) -> str:
-    """Why a node cannot have a data-path address; empty when it can.
+def why_taken(reader: Reader, node_id: str, address: str, source: str = "") -> str:
+    """Returns why a node cannot have a data-path address; empty if it can.
 
-    The one that is up has it. An address may pass on to another host when the first one is down, as it does when a
-    machine is replaced, or when the first one is known only from a backup.
+    A node that is up keeps its address. If it is down or known only from a backup, a machine that replaces it may take
+    over. A worker proves that by its `source` address: it connects from the data-path address, or from where the old
+    node did. Otherwise any worker could capture the traffic of a rebooting node and lock it out.
     """
-    try:
-        if not address or ipaddress.ip_address(address).is_loopback:
-            return ""
-    except ValueError:
-        return ""  # a name, which is nobody's data path
+    wanted = _canonical(address)
+    if not wanted:
+        return ""
+    node = reader.get(Node, node_id) or Node()
+    is_entitled = node.role == NODE_ROLE_MANAGER or wanted in (source, _canonical(node.description.data_path_address))
     for other in reader.all(Node):
-        if (
-            other.id != node_id
-            and other.description.data_path_address == address
-            and other.status.state == NodeState.NODE_STATE_READY
-            and not other.status.restored
-        ):
-            return f"its data-path address {address} is that of node {other.description.hostname or other.id}"
+        if other.id == node_id or _canonical(other.description.data_path_address) != wanted:
+            continue
+        is_up = other.status.state == NodeState.NODE_STATE_READY and not other.status.restored
+        if is_up or not (is_entitled or (source and source == other.status.address)):
+            return f"its data-path address {wanted} is that of node {other.description.hostname or other.id}"
     return ""
+
+
+def _canonical(address: str) -> str:
+    """Returns one spelling for each IP address; empty for names and loopback addresses, which nodes may share."""
+    return _parsed(address.partition("%")[0][:64])
+
+
+@lru_cache(maxsize=4096)
+def _parsed(address: str) -> str:
+    try:
+        parsed = ipaddress.ip_address(address)
+    except ValueError:
+        return ""
+    parsed = getattr(parsed, "ipv4_mapped", None) or parsed
+    return "" if parsed.is_loopback else str(parsed)

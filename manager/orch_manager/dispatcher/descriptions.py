@@ -22,6 +22,9 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
         raise FailedPrecondition(what, why, "give orchd a shorter --hostname")
     accepted = NodeDescription()
     accepted.CopyFrom(reported)
+    # orchd has no engine labels. A node that reports some could only be trying to attract constrained services.
+    if accepted.engine.labels:
+        accepted.engine.labels.clear()
     accepted.problems[:] = [
         "".join(character if character.isprintable() else "?" for character in problem[:limit])
         for problem in reported.problems[: defaults.NODE_PROBLEMS]

@@ -16,6 +16,8 @@ from orch_manager.dispatcher.endpoints import EndpointBook, changes_endpoints, g
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.partings import Partings
 from orch_manager.dispatcher.session import Session
+from orch_manager.dispatcher.write_budget import WriteBudget
+from orch_manager.node_names import check_node_name, rename_notice
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
@@ -38,9 +40,12 @@ from orch_proto.objects_pb2 import (
     Service,
     Task,
 )
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import EndpointMode
 from orch_raft.errors import OutcomeUnknown, ProposalQueueFull
 from orch_rpc import logs
+from orch_rpc.audit import record_refusal
+from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
 
 _log = logs.get("dispatcher")
@@ -63,6 +68,7 @@ class Hub:
         self.ids = ids
         self.liveness = Liveness(ids, heartbeat_period_ms)
         self.book = EndpointBook(store)
+        self.budget = WriteBudget(store, clock)
         self.partings = Partings()
         self.sessions: dict[str, Session] = {}
         self.dropped_statuses: Counter[str] = Counter()
@@ -244,7 +250,8 @@ class Hub:
         if why:
             self.liveness.forget(node_id)
             todo = (
-                "if this host replaces that node, wait: it connects as soon as orch node ls shows that node as down; "
+                "if this host replaces that node, wait until orch node ls shows that node as down, "
+                "then remove it with orch node rm; "
                 "otherwise leave the cluster, and join again with another --data-path-addr"
             )
             raise FailedPrecondition(f"cannot attach node {node_id}", why, todo)
@@ -254,13 +261,20 @@ class Hub:
         description = accepted_description(node_id, description)
         node = transaction.edit(Node, node_id)
         before = node.SerializeToString(deterministic=True)
-        why = why_taken(transaction, node_id, description.data_path_address)
+        why = why_taken(transaction, node_id, description.data_path_address, address or node.status.address)
         if why:
+            if why != node.status.message:
+                _record_refusal(node, why)
             node.status.state = NodeState.NODE_STATE_DOWN
             node.status.message = why
             if node.SerializeToString(deterministic=True) != before:
                 transaction.update(node)
             return why
+        reported = description.hostname
+        if node.description.hostname:
+            description.hostname = node.description.hostname
+        elif reported:
+            check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
         node.description.CopyFrom(description)
         node.status.restored = False
         if address:
@@ -268,7 +282,10 @@ class Hub:
         if node.status.state != NodeState.NODE_STATE_READY:
             node.status.state = NodeState.NODE_STATE_READY
             node.status.since_unix_ms = self.clock.unix_ms()
-            node.status.message = ""
+        notice = rename_notice(node, reported)
+        if notice and notice != node.status.message:
+            _record_refusal(node, notice)
+        node.status.message = notice
         if node.SerializeToString(deterministic=True) != before:
             transaction.update(node)
         return ""
@@ -350,6 +367,11 @@ class Hub:
             session = self.sessions.get(node_id)
             if session is not None:
                 session.end(why, reconnect=reconnect)
+
+
+def _record_refusal(node: Node, why: str) -> None:
+    kind = CallerKind.MANAGER if node.role == NODE_ROLE_MANAGER else CallerKind.WORKER
+    record_refusal("Dispatcher/Attach", Caller(kind, node.id, address=node.status.address), f"node {node.id}", why)
 
 
 def _is_leaving(task: Task | None) -> bool:

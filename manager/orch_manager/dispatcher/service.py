@@ -32,6 +32,7 @@ from orch_proto.dispatcher_pb2_grpc import DispatcherServicer
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_rpc import logs
 from orch_rpc.authorization import current_call
+from orch_rpc.connection_limits import parse_peer
 from orch_rpc.errors import Cancelled, InvalidArgument, OrchError
 
 _log = logs.get("dispatcher")
@@ -112,6 +113,7 @@ class _Stream:
                     raise InvalidArgument(what, f"more than {defaults.STATUS_BATCH_ITEMS} in one batch", "send less")
                 await self._batches.put(message.statuses)
             elif kind == "description":
+                await self._hub.budget.admit_description(node_id, message.description)
                 with told_as("cannot write the node's description"):
                     await self._hub.describe(node_id, message.description)
             elif kind == "call_result":
@@ -154,6 +156,7 @@ class _Stream:
 
     async def _commit_statuses(self, made: list[Replacement], updates: list[TaskStatusUpdate]) -> None:
         node_id, store = self._session.node_id, self._hub.store
+        await self._hub.budget.admit_statuses(node_id, made, updates)
         with told_as("cannot write the node's statuses"):
             taken = await store.update(
                 partial(statuses.take, node_id=node_id, replacements=made, updates=updates, term=store.term),
@@ -248,9 +251,10 @@ class DispatcherService(DispatcherServicer):
             end = SessionEnd(reason="this manager does not lead", reconnect=True)
             await context.write(ManagerMessage(term=self._hub.store.term, end=with_leader(end, self._leader)))
             return
+        await self._hub.budget.admit_description(opening.node_id, opening.description)
         with told_as(f"cannot attach node {opening.node_id}"):
             session = await self._hub.register(
-                opening.node_id, opening.description, _peer_address(context.peer()), opening.highest_term
+                opening.node_id, opening.description, parse_peer(context.peer())[0], opening.highest_term
             )
         cluster = next(iter(self._hub.store.all(Cluster)), Cluster())
         try:
@@ -272,11 +276,3 @@ def with_leader(end: SessionEnd, leader: Leader) -> SessionEnd:
         told.leader_address = found.address
     told.managers.extend(leader.addresses())
     return told
-
-
-def _peer_address(peer: str) -> str:
-    """The address of a peer as gRPC writes it ("ipv4:10.0.0.1:5000"); empty for a unix socket."""
-    kind, _, rest = peer.partition(":")
-    if kind == "ipv4":
-        return rest.rpartition(":")[0]
-    return ""

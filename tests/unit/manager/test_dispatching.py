@@ -444,3 +444,15 @@ def test_a_data_path_address_belongs_to_the_node_that_is_up() -> None:
     gone.status.state = NodeState.NODE_STATE_DOWN
     state.put(gone)
     assert not why_taken(state, "new", "192.0.2.1")
+
+
+def test_a_worker_cannot_take_the_data_path_address_of_a_node_that_is_down() -> None:
+    """Only a host that connects from the old node's address replaces it, however the address is spelled."""
+    state, old = State(), Node(id="old")
+    old.description.data_path_address = "192.0.2.1"
+    old.status.state, old.status.address = NodeState.NODE_STATE_DOWN, "198.51.100.1"
+    state.put(old)
+    for spelling in ("192.0.2.1", "::ffff:c000:201"):
+        assert why_taken(state, "new", spelling, "192.0.2.9")
+    for source in ("192.0.2.1", "198.51.100.1"):
+        assert not why_taken(state, "new", "192.0.2.1", source)

@@ -18,13 +18,13 @@ from orch_proto.routes import summarize
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
-def cluster_with(pool: str, *routes: str) -> Reader:
+def cluster_with(pool: str, *routes: str, role: int = 0) -> Reader:
     """Returns a cluster with one node per route."""
     reader, cluster = Overlay(State()), Cluster(id="cluster")
     cluster.spec.network.address_pools.append(pool)
     reader.set(Cluster, cluster.id, cluster)
     for number, route in enumerate(routes, 1):
-        reader.set(Node, f"n{number}", Node(id=f"n{number}", description=NodeDescription(routes=[route])))
+        reader.set(Node, f"n{number}", Node(id=f"n{number}", role=role, description=NodeDescription(routes=[route])))
     return cast("Reader", reader)
 
 
@@ -43,9 +43,16 @@ def test_subnets_avoid_routes(pool: str, routes: list[str], expected: str) -> No
 
 
 def test_a_covered_pool_names_the_route() -> None:
-    """A pool that the user chose has no fallback. The error says which route on which node is in the way."""
+    """A manager's route can block a custom pool. The error says which route on which node is in the way."""
+    state = cluster_with("10.9.0.0/16", "10.0.0.0/8", role=NODE_ROLE_MANAGER)
     with pytest.raises(NoAddress, match=r"10.0.0.0/8 on node n1"):
-        automatic_subnet(cluster_with("10.9.0.0/16", "10.0.0.0/8"), 4, [])
+        automatic_subnet(state, 4, [])
+
+
+@pytest.mark.parametrize("pool", ["10.9.0.0/16", "fd00::/48"])
+def test_a_worker_cannot_block_a_custom_pool(pool: str) -> None:
+    """A worker's route that covers the whole pool is ignored."""
+    assert automatic_subnet(cluster_with(pool, pool), ip_network(pool).version, []).overlaps(ip_network(pool))
 
 
 def test_growth_takes_what_is_left() -> None:
@@ -55,7 +62,7 @@ def test_growth_takes_what_is_left() -> None:
     pool = additional_pool(cluster_with("10.9.0.0/23", "10.9.0.0/24"), network)
     assert pool is not None
     assert pool.subnet == "10.9.1.0/24"
-    assert additional_pool(cluster_with("10.9.0.0/23", "10.9.0.0/23"), network) is None
+    assert additional_pool(cluster_with("10.9.0.0/23", "10.9.0.0/23", role=NODE_ROLE_MANAGER), network) is None
 
 
 def test_many_routes_are_summarized() -> None:

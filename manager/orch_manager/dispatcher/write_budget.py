@@ -1,0 +1,57 @@
+"""Limits how fast a node can make the managers write. Reports above the limit are delayed, never dropped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.dispatcher.statuses import refusal
+from orch_manager.store.store import Store
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
+from orch_proto.objects_pb2 import NodeDescription, Task
+from orch_rpc.audit import record_refusal
+from orch_rpc.authorization import current_call
+from orch_rpc.rate_limit import RateLimit
+
+#: The fixed cost of a commit or a new task.
+_WRITE_BYTES: Final = 16 * 1024
+#: A description costs more: it wakes the scheduler, is logged, and can concern every other node.
+_DESCRIPTION_BYTES: Final = 16 * _WRITE_BYTES
+
+
+class WriteBudget:
+    """The budgets of all nodes. They outlast sessions, so reconnecting gains nothing."""
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store = store
+        self._clock = clock
+        self._rate = RateLimit(defaults.NODE_WRITE_BYTES_PER_SECOND, defaults.NODE_WRITE_BURST_BYTES)
+        self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
+
+    async def admit_description(self, node_id: str, description: NodeDescription) -> None:
+        """Waits until a node may write its description."""
+        await self._spend(node_id, "descriptions", _DESCRIPTION_BYTES + description.ByteSize())
+
+    async def admit_statuses(
+        self, node_id: str, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
+    ) -> None:
+        """Waits until a node may write statuses. Advancing a task is free, because a task has few states."""
+        cost = sum(_WRITE_BYTES + self._store.size_of(Task, each.replaces) for each in replacements)
+        for update in updates:
+            task = self._store.get(Task, update.task_id)
+            if task is None or refusal(task, update, node_id) or update.status.state <= task.status.state:
+                cost += self._store.size_of(Task, update.task_id) + update.ByteSize()
+        if cost:
+            await self._spend(node_id, "task statuses", _WRITE_BYTES + cost)
+
+    async def _spend(self, node_id: str, kind: str, cost_bytes: int) -> None:
+        while delay_s := self._rate.delay_s((node_id, kind), now_s := self._clock.monotonic_s()):
+            if not self._reports.delay_s(node_id, now_s):
+                self._reports.charge(node_id, now_s)
+                why = f"it sends too many {kind}, which are delayed"
+                record_refusal("Dispatcher/Attach", current_call().caller, f"node {node_id}", why)
+            await asyncio.sleep(max(delay_s, 0.01))
+        self._rate.charge((node_id, kind), now_s, cost_bytes)

@@ -1,0 +1,48 @@
+"""Host names are unique in a cluster, because constraints on them decide which node receives a service's secrets."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from orch_manager.store.tables import Reader
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Node
+from orch_rpc.errors import InvalidArgument, PermissionDenied
+
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
+#: Shorter names, such as "db", are too often the start of a random id.
+_SHORTEST_ID_PREFIX: Final = 4
+
+
+def check_node_name(reader: Reader, node_id: str, name: str, what: str) -> None:
+    """Checks that a node may take a name. Case is ignored, as it is in constraints.
+
+    A node that is down keeps its name: an attacker can wait for a reboot.
+
+    Raises:
+        InvalidArgument: the name is not a valid host name.
+        PermissionDenied: the name refers to another node.
+    """
+    other_name = "choose another name with --hostname"
+    if len(name) > defaults.NODE_TEXT_LENGTH or not _HOST_NAME.fullmatch(name):
+        why = f"a host name has 1 to {defaults.NODE_TEXT_LENGTH} letters, digits, dots, hyphens or underscores"
+        raise InvalidArgument(what, why, other_name)
+    folded = name.casefold()
+    for other in reader.all(Node):
+        if other.id == node_id:
+            continue
+        if folded in (other.description.hostname.casefold(), other.spec.annotations.name.casefold()):
+            todo = f"if this host replaces that node, run `orch node rm --force {other.id}` on a manager first; "
+            raise PermissionDenied(what, f"host name {name} belongs to node {other.id}", f"{todo}or {other_name}")
+        if name != node_id and len(name) >= _SHORTEST_ID_PREFIX and other.id.startswith(folded):
+            raise PermissionDenied(what, f"host name {name} can be mistaken for the id of another node", other_name)
+
+
+def rename_notice(node: Node, reported: str) -> str:
+    """Returns the status message of a node that reports a name other than its own; empty if the names agree."""
+    if reported == node.description.hostname:
+        return ""
+    if not _HOST_NAME.fullmatch(reported):
+        return "it reports an invalid host name, which is ignored"
+    return f"it reports the host name {reported}; only an administrator can rename it: orch node update --hostname"

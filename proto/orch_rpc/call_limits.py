@@ -1,0 +1,186 @@
+"""Limits the number, rate and size of each peer's calls before their requests are parsed.
+
+Managers and the local socket are exempt, so consensus and forwarded calls never compete with a flood.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import grpc
+import grpc.aio
+
+from orch_proto import defaults
+from orch_rpc.access import RULES, set_of
+from orch_rpc.audit import record_refusal
+from orch_rpc.callers import Caller, CallerKind, peer_of
+from orch_rpc.connection_limits import Peer, parse_peer
+from orch_rpc.errors import InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
+from orch_rpc.rate_limit import RateLimit
+
+# The stubs make the class generic, the library does not.
+if TYPE_CHECKING:
+    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
+else:
+    _Interceptor = grpc.aio.ServerInterceptor
+
+#: Slows down a client that retries in a loop.
+_REFUSAL_DELAY_S: Final = 0.5
+#: Workers open a relay for every exec, copy and log request of a user, so these calls are cheap.
+_RELAY_COST: Final = 0.02
+
+
+@dataclass(slots=True)
+class _Usage:
+    """The open calls of one certificate or anonymous address."""
+
+    calls: int = 0
+    uploads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(defaults.UPLOADS_PER_CERTIFICATE))
+
+
+@dataclass(slots=True)
+class _Call:
+    path: str
+    handler: Any
+    caller: Caller = field(init=False)
+    host: str = ""
+    is_denied: bool = False
+
+    @property
+    def method(self) -> str:
+        return self.path.rpartition(".")[2]
+
+    @property
+    def is_relay(self) -> bool:
+        return self.method.startswith("Relay/")
+
+    @property
+    def what(self) -> str:
+        return f"cannot answer {self.method}"
+
+    @property
+    def owner(self) -> str:
+        return str(self.caller) if self.caller.id else self.host
+
+    def parse(self, data: bytes) -> Any:
+        parse = self.handler.request_deserializer
+        if parse is None:
+            return data
+        # `Authorization` refuses the call next, and needs the request only to name its object in the audit log.
+        return parse(b"" if self.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES else data)
+
+
+class CallLimits(_Interceptor):
+    """The first interceptor of a manager's servers.
+
+    Args:
+        authenticated: is told the connection and the holder of each call with a certificate.
+    """
+
+    def __init__(self, authenticated: Callable[[Peer, str], None]) -> None:
+        self._authenticated = authenticated
+        self._usage: dict[str, _Usage] = {}
+        self._rate = RateLimit(defaults.PEER_CALLS_PER_SECOND, defaults.PEER_CALL_BURST)
+        self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> Any:
+        """Serves every method as a request stream. Otherwise gRPC waits for the request, with no limit."""
+        handler = await continuation(handler_call_details)
+        if handler is None:
+            return None
+        call = _Call(str(handler_call_details.method), handler)
+        behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+
+        async def single(requests: Any, context: Any) -> Any:
+            async with self._admitted(call, requests, context) as request:
+                return await behaviour(request, context)
+
+        async def stream(requests: Any, context: Any) -> AsyncIterator[Any]:
+            async with (
+                self._admitted(call, requests, context) as request,
+                aclosing(behaviour(request, context)) as answers,
+            ):
+                async for answer in answers:
+                    yield answer
+
+        streams = handler.response_streaming
+        make: Any = grpc.stream_stream_rpc_method_handler if streams else grpc.stream_unary_rpc_method_handler
+        return make(
+            stream if inspect.isasyncgenfunction(behaviour) else single,
+            request_deserializer=call.parse if handler.request_streaming else None,
+            response_serializer=handler.response_serializer,
+        )
+
+    @asynccontextmanager
+    async def _admitted(self, call: _Call, requests: Any, context: Any) -> AsyncIterator[Any]:
+        """Counts a call while it runs, and yields the request or requests for its handler."""
+        peer = parse_peer(context.peer())
+        call.caller, call.host = peer_of(context), peer[0]
+        owner, streams = call.owner, call.handler.request_streaming
+        if call.host and call.caller.id:
+            self._authenticated(peer, owner)
+        if call.caller.kind in (CallerKind.LOCAL, CallerKind.MANAGER):
+            yield requests if streams else call.parse(await _read(call, context))
+            return
+        call.is_denied = call.path not in RULES or not set_of(call.caller) & RULES[call.path].callers
+        usage = self._usage.get(owner) or self._usage.setdefault(owner, _Usage())
+        if usage.calls >= defaults.CALLS_PER_CERTIFICATE:
+            self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "end some of them"))
+        usage.calls += 1
+        try:
+            data = b"" if streams else await self._receive(call, usage, context)
+            await self._check_rate(call)
+            yield requests if streams else call.parse(data)
+        except (PermissionDenied, Unauthenticated):
+            self._rate.charge((owner, call.path), time.monotonic())  # Each refusal writes to the audit log.
+            raise
+        finally:
+            usage.calls -= 1
+            if not usage.calls:
+                del self._usage[owner]
+
+    async def _receive(self, call: _Call, usage: _Usage, context: Any) -> bytes:
+        if not call.caller.id:
+            return await _read(call, context)  # The joining port limits sizes, streams and connection lifetimes.
+        try:
+            async with asyncio.timeout(defaults.UPLOAD_TIMEOUT_MS / 1000), usage.uploads:
+                data = await _read(call, context)
+        except TimeoutError:
+            self._refuse(call, Unavailable(call.what, "the request did not arrive in time", "check the connection"))
+        if call.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES:
+            return b""  # Also keeps a follower from forwarding it to the leader.
+        limit = defaults.MESSAGE_BYTES if call.is_relay else defaults.SMALL_REQUEST_BYTES  # Relay has image lists.
+        if call.caller.is_node and len(data) > limit:
+            self._refuse(call, InvalidArgument(call.what, f"a worker's request has at most {limit} bytes"))
+        return data
+
+    async def _check_rate(self, call: _Call) -> None:
+        key, now_s = (call.owner, call.path), time.monotonic()
+        if self._rate.delay_s(key, now_s):
+            await asyncio.sleep(_REFUSAL_DELAY_S)
+            self._refuse(call, Unavailable(call.what, f"{call.owner} calls too often", "try again in a few seconds"))
+        if call.caller.kind is not CallerKind.USER:
+            self._rate.charge(key, now_s, _RELAY_COST if call.is_relay else 1)
+
+    def _refuse(self, call: _Call, error: OrchError) -> NoReturn:
+        if not self._reports.delay_s(call.owner, now_s := time.monotonic()):
+            self._reports.charge(call.owner, now_s)
+            record_refusal(call.method, call.caller, "", error.why)
+        raise error
+
+
+async def _read(call: _Call, context: Any) -> bytes:
+    data = await context.read()
+    if not isinstance(data, bytes):
+        raise InvalidArgument(call.what, "the call ended without a request")
+    return data

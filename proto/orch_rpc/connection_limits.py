@@ -1,0 +1,198 @@
+"""Limits the connections to a TCP port of this process, per address and in total.
+
+gRPC accepts connections itself and has no limit per address. So the limiter finds them among the process's file
+descriptors and shuts down those in excess. It is not in the data path, and it sleeps while nobody connects.
+See docs/decisions/0034-limits-on-peers.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+import stat
+from collections import Counter, deque
+from collections.abc import Container, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Final
+from urllib.parse import unquote
+
+from orch_proto import defaults
+from orch_rpc.audit import record_refusal
+from orch_rpc.callers import ANONYMOUS
+from orch_rpc.rate_limit import RateLimit
+
+_SWEEP_DELAY_S: Final = 0.1
+_KNOWN_HOSTS: Final = 4096
+#: One thread for all ports, so that no scan sees the duplicated descriptors of another.
+_THREAD: Final = ThreadPoolExecutor(1, "connection-limits")
+#: The remote IP address and port.
+Peer = tuple[str, int]
+
+
+def parse_peer(text: str) -> Peer:
+    """Parses a peer in gRPC's notation ("ipv4:10.0.0.1:5000"). Returns ("", 0) for a unix socket."""
+    kind, _, rest = unquote(text).partition(":")
+    if kind not in ("ipv4", "ipv6"):
+        return "", 0
+    host, _, port = rest.rpartition(":")
+    return _plain_host(host.strip("[]")), int(port)
+
+
+def _plain_host(host: str) -> str:
+    return host.partition("%")[0].removeprefix("::ffff:")
+
+
+@dataclass(slots=True)
+class Connection:
+    """An accepted connection."""
+
+    descriptor: int
+    inode: int
+    peer: Peer
+    #: When it is closed unless it has an owner, on the event loop's clock.
+    deadline_s: float
+    #: The holder of the certificate that made a call on it; empty until then.
+    owner: str = ""
+
+
+def excess(connections: Iterable[Connection], known_hosts: Container[str], now_s: float) -> list[Connection]:
+    """Chooses the connections to close.
+
+    Old anonymous connections make room for new ones, so holding connections open locks nobody out. Above the total
+    limit, the addresses with the most connections lose first. Authenticated connections do not count towards it.
+
+    Args:
+        connections: oldest first.
+        known_hosts: addresses that have authenticated before. They lose last.
+        now_s: the time.
+    """
+    closing: list[Connection] = []
+    anonymous: list[tuple[tuple[bool, int], Connection]] = []
+    counts: Counter[str] = Counter()
+    for each in reversed(list(connections)):
+        key = each.owner or each.peer[0]
+        counts[key] += 1
+        if each.owner:
+            if counts[key] > defaults.CONNECTIONS_PER_CERTIFICATE:
+                closing.append(each)
+        elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS or now_s >= each.deadline_s:
+            closing.append(each)
+        else:
+            anonymous.append(((key not in known_hosts, counts[key]), each))
+    anonymous.sort(key=lambda item: item[0])
+    return closing + [each for _, each in anonymous[defaults.ANONYMOUS_CONNECTIONS :]]
+
+
+class ConnectionLimiter:
+    """Enforces `excess` on one port. Create it on the event loop."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._loop = asyncio.get_running_loop()
+        #: By inode, oldest first. None stands for a socket that is not a live connection to the port.
+        self._sockets: dict[int, Connection | None] = {}
+        self._owners: dict[Peer, str] = {}
+        self._known_hosts: deque[str] = deque(maxlen=_KNOWN_HOSTS)
+        self._sweeper: asyncio.Task[None] | None = None
+        self._is_sweep_due = False
+        self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
+
+    def accepted(self) -> None:
+        """Notes that the server has accepted a connection. May be called from any thread."""
+        if not self._is_sweep_due:
+            self._is_sweep_due = True
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._wake)
+
+    def authenticated(self, peer: Peer, owner: str) -> None:
+        """Notes that a call with a certificate has arrived on a connection."""
+        if peer not in self._owners and peer[0] not in self._known_hosts:
+            self._known_hosts.append(peer[0])
+        self._owners[peer] = owner
+
+    def _wake(self) -> None:
+        if self._sweeper is None or self._sweeper.done():
+            self._sweeper = self._loop.create_task(self._run(), name="connection-limits")
+
+    async def _run(self) -> None:
+        """Sweeps until no anonymous connection is left."""
+        deadline_s = math.inf
+        while self._is_sweep_due or deadline_s < math.inf:
+            await asyncio.sleep(_SWEEP_DELAY_S)
+            if self._is_sweep_due or self._loop.time() >= deadline_s:
+                self._is_sweep_due = False
+                await self._sweep(self._loop.time())
+                anonymous = (each for each in self._sockets.values() if each and not each.owner)
+                deadline_s = min((each.deadline_s for each in anonymous), default=math.inf)
+
+    async def _sweep(self, now_s: float) -> None:
+        # System calls run in a thread: during a flood there are thousands, which would delay Raft's heartbeats.
+        earlier_peers = set(self._owners)
+        try:
+            await self._loop.run_in_executor(_THREAD, self._scan, now_s)
+        except OSError:  # Out of file descriptors.
+            self._is_sweep_due = True
+            return
+        connections = [each for each in self._sockets.values() if each]
+        for peer in earlier_peers - {each.peer for each in connections}:
+            del self._owners[peer]
+        for each in connections:
+            each.owner = self._owners.get(each.peer, "")
+        if closing := excess(connections, set(self._known_hosts), now_s):
+            await self._loop.run_in_executor(_THREAD, self._close, closing)
+        hosts = Counter(each.peer[0] for each in closing if each.owner or now_s < each.deadline_s)
+        if hosts and not self._reports.delay_s(None, now_s):
+            self._reports.charge(None, now_s)
+            host, count = hosts.most_common(1)[0]
+            why = f"too many connections: closed {count}"
+            record_refusal("Connect", replace(ANONYMOUS, address=host), f"port {self._port}", why)
+
+    def _close(self, connections: list[Connection]) -> None:
+        for each in connections:
+            with suppress(OSError), _duplicate(each.descriptor) as copy:
+                if os.fstat(copy.fileno()).st_ino == each.inode:  # The number may have been reused.
+                    self._sockets[each.inode] = None
+                    copy.shutdown(socket.SHUT_RDWR)
+
+    def _scan(self, now_s: float) -> None:
+        present = dict(_open_sockets())
+        self._sockets = {inode: each for inode, each in self._sockets.items() if inode in present}
+        deadline_s = now_s + defaults.ANONYMOUS_CONNECTION_MS / 1000
+        for inode in sorted(present.keys() - self._sockets.keys()):
+            with suppress(OSError), _duplicate(present[inode]) as copy:  # The server may have closed it.
+                peer = self._peer_of(copy)
+                self._sockets[inode] = Connection(present[inode], inode, peer, deadline_s) if peer else None
+
+    def _peer_of(self, connection: socket.socket) -> Peer | None:
+        with suppress(OSError):  # It is not connected.
+            if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getsockname()[1] == self._port:
+                host, port = connection.getpeername()[:2]
+                return _plain_host(host), port
+        return None
+
+
+def _open_sockets() -> Iterator[tuple[int, int]]:
+    """Yields the inode and the descriptor of each socket of this process."""
+    for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208 -- Path objects are slower
+        try:
+            status = os.fstat(descriptor)
+        except OSError:
+            continue
+        if stat.S_ISSOCK(status.st_mode):
+            yield status.st_ino, descriptor
+
+
+@contextmanager
+def _duplicate(descriptor: int) -> Iterator[socket.socket]:
+    copy = os.dup(descriptor)
+    try:
+        wrapped = socket.socket(fileno=copy)
+    except OSError:
+        os.close(copy)
+        raise
+    with wrapped:
+        yield wrapped

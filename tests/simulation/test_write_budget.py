@@ -1,0 +1,36 @@
+"""The limit on writes that a node causes."""
+
+from __future__ import annotations
+
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import TaskStatusUpdate
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_FAILED
+from simulation.cluster import SimulatedCluster, service, stack
+from simulation.virtual_time import run
+
+
+def test_repeated_statuses_are_throttled() -> None:
+    """A node that rewrites a status is held to its rate. Progress and other nodes are not delayed."""
+
+    async def story() -> None:
+        cluster = SimulatedCluster(7, nodes=1)
+        await cluster.start()
+        await cluster.apply(stack(service("web", 1)))
+        await cluster.converge()
+        (task,) = cluster.store.all(Task)
+        budget, now_s = cluster.manager.hub.budget, cluster.manager.hub.clock.monotonic_s
+        update = TaskStatusUpdate(task_id=task.id, status=task.status)
+        update.status.message = "x" * defaults.NODE_WRITE_BYTES_PER_SECOND
+        started_s = now_s()
+        for _ in range(defaults.NODE_WRITE_BURST_BYTES // defaults.NODE_WRITE_BYTES_PER_SECOND + 20):
+            await budget.admit_statuses(task.node_id, [], [update])
+        throttled_s = now_s()
+        assert throttled_s - started_s >= 19
+        await budget.admit_statuses("another", [], [update])
+        update.status.state = TASK_STATE_FAILED
+        await budget.admit_statuses(task.node_id, [], [update])
+        assert now_s() == throttled_s
+        await cluster.finish()
+
+    run(story())

@@ -1,0 +1,162 @@
+"""A real manager against strangers and compromised workers."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from free_ports import free_ports
+from orch_agent.certificates import join
+from orch_agent.metrics import serve_metrics
+from orch_manager.metrics_http import MetricsServer
+from orch_proto import control_pb2 as control
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import AgentMessage
+from orch_proto.dispatcher_pb2_grpc import DispatcherStub
+from orch_proto.objects_pb2 import Node
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc.connection_limits import Connection, excess, parse_peer
+from orch_rpc.errors import InvalidArgument, PermissionDenied, rpc_errors
+from orch_rpc.identity import Identity
+from orch_rpc.tls import joining_channel, manager_channel
+from unit.trust.real_manager import FOUNDER, RealManager, with_manager
+
+ISSUE = "/orch.v1.CA/IssueNodeCertificate"
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    for _ in range(400):
+        if condition():
+            return
+        await asyncio.sleep(0.02)
+    pytest.fail("the condition did not become true")
+
+
+def is_open(connection: socket.socket) -> bool:
+    try:
+        return bool(connection.recv(1, socket.MSG_DONTWAIT))
+    except BlockingIOError:
+        return True
+    except ConnectionError:
+        return False
+
+
+async def assert_idle_connections_are_limited(port: int) -> None:
+    limit = defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS
+    with ExitStack() as stack:
+        bystander = stack.enter_context(socket.create_connection(("127.0.0.1", port), source_address=("127.0.0.2", 0)))
+        flood = [stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(limit + 20)]
+        await until(lambda: sum(map(is_open, flood)) <= limit)
+        assert is_open(bystander)
+
+
+async def attach_as(manager: RealManager, identity: Identity, hostname: str) -> Node:
+    message = AgentMessage()
+    message.open.node_id = identity.name
+    message.open.description.hostname = hostname
+    message.open.description.engine.labels["trusted"] = "yes"
+    async with manager_channel(manager.address, identity) as channel:
+        call = DispatcherStub(channel).Attach()
+        await call.write(message)
+        with rpc_errors("attach"):
+            return (await call.read()).opened.node
+
+
+def test_host_names_are_unique_and_only_an_administrator_changes_them(tmp_path: Path) -> None:
+    """Neither joining nor reporting gives a worker another node's name, a new name, or engine labels."""
+
+    async def story(manager: RealManager) -> None:
+        token = (await manager.tokens()).worker
+        await join(manager.address, token, hostname="vault")
+        for name in ("vault", "VAULT", "one", FOUNDER, FOUNDER[:5]):
+            with pytest.raises(PermissionDenied, match=f"host name {name} "):
+                await join(manager.address, token, hostname=name)
+        thief = (await join(manager.address, token, hostname="x")).identity
+        for name in ("vault", "unused", "\x1b[2J"):
+            node = await attach_as(manager, thief, name)
+            assert (node.description.hostname, dict(node.description.engine.labels)) == ("x", {})
+            assert "it reports" in node.status.message
+        await until(lambda: "only an administrator" in manager.log.read_text())
+
+        async def rename(name: str) -> None:
+            node.spec.annotations.name = name
+            request = control.UpdateRequest(kind=OBJECT_KIND_NODE, id=node.id, spec=control.Spec(node=node.spec))
+            request.version_index = node.meta.version_index
+            async with manager.as_local() as (_, api):
+                await api.Update(request)
+
+        with pytest.raises(PermissionDenied, match="belongs to node"):
+            await rename("Vault")
+        await rename("unused")
+        node = await attach_as(manager, thief, "unused")
+        assert (node.description.hostname, node.status.message) == ("unused", "")
+
+    with_manager(tmp_path, story)
+
+
+def test_floods_leave_room_for_others(tmp_path: Path) -> None:
+    """Unfinished calls do not stop joining, idle connections do not displace a session, and workers are limited."""
+
+    async def story(manager: RealManager) -> None:
+        token = (await manager.tokens()).worker
+        async with AsyncExitStack() as stack:
+            unfinished = []
+            for _ in range(40):
+                channel = await stack.enter_async_context(joining_channel(manager.address, manager.cluster.roots_pem))
+                unfinished += [channel.stream_unary(ISSUE)() for _ in range(2)]
+                await unfinished[-1].wait_for_connection()
+            worker = (await join(manager.address, token, hostname="two")).identity
+        async with manager_channel(manager.address, worker) as channel:
+            session = DispatcherStub(channel).Attach()
+            await session.write(AgentMessage(open={"node_id": worker.name}))
+            await session.read()
+            for address in (manager.address, manager.address.for_joining):
+                await assert_idle_connections_are_limited(address.port)
+            await session.write(AgentMessage(heartbeat={"sequence": 7}))
+            while (await session.read()).heartbeat.sequence != 7:
+                pass
+            unparsable = b"\xff" * 1_000_000
+            with pytest.raises(PermissionDenied), rpc_errors("call"):
+                await channel.unary_unary("/orch.v1.Control/ApplyStack")(unparsable)
+            with pytest.raises(InvalidArgument, match="at most"), rpc_errors("call"):
+                await channel.unary_unary(ISSUE)(unparsable)
+            calls = [channel.unary_unary("/orch.v1.Control/List")(b"") for _ in range(defaults.PEER_CALL_BURST + 50)]
+            assert "calls too often" in "".join([await call.details() for call in calls])
+
+    with_manager(tmp_path, story)
+
+
+def test_metrics_ports_limit_connections() -> None:
+    """One address cannot hold many connections to the metrics port of a manager or an agent."""
+
+    async def story() -> None:
+        port = free_ports(2)
+        server = MetricsServer(CollectorRegistry(), f"127.0.0.1:{port}")
+        await server.start()
+        stop = serve_metrics(CollectorRegistry(), f"127.0.0.1:{port + 1}")
+        try:
+            for each in (port, port + 1):
+                await assert_idle_connections_are_limited(each)
+        finally:
+            stop()
+            await server.stop()
+
+    asyncio.run(story())
+
+
+def test_cluster_traffic_has_reserved_room() -> None:
+    """A flood from many addresses displaces neither a session nor a known node that reconnects, and it expires."""
+    session, reconnecting = Connection(0, 0, ("a", 1), 30, "worker a"), Connection(1, 1, ("b", 1), 30)
+    flood = [Connection(n, n, (f"host{n}", 1), 30) for n in range(2, 2000)]
+    everything = [session, reconnecting, *flood]
+    closed = excess(everything, {"b"}, 0)
+    assert len(everything) - len(closed) == defaults.ANONYMOUS_CONNECTIONS + 1
+    assert not any(each in closed for each in (session, reconnecting, flood[-1]))
+    assert excess(everything, {"b"}, 30)[::-1] == everything[1:]
+    assert parse_peer("ipv6:%5Bfd00::1%5D:7") == ("fd00::1", 7)
