@@ -54,7 +54,7 @@ class MountPlan(TypedDict):
     """One mount. `kind` bind uses source and recursive; others are file system types with mount(2) flags and data.
 
     `subpath` is what of a bind's source is mounted: its links are resolved as if the source were /. Plans of older
-    versions lack it.
+    versions lack it, as well as `no_symlinks` (refuse links in the source) and `hidden` (paths to mask in the bind).
     """
 
     kind: str
@@ -68,6 +68,8 @@ class MountPlan(TypedDict):
     recursive: bool
     copy: bool
     subpath: str
+    no_symlinks: bool
+    hidden: list[str]
     options: list[list[str]]
 
 

@@ -196,6 +196,7 @@ NOUNS: Final[Mapping[str, Noun]] = {
             "backup": "Write the state of the cluster to a file",
             "restore": "Make a cluster of this node from a backup",
             "recover": "Go on with this manager alone, when most are lost",
+            "policy": "List the privileges that nodes allow or deny",
             "lock": "Have managers ask for a key when they start, show the key, or change it",
             "unlock": "Give this node's manager the key of a locked cluster",
         },
@@ -239,6 +240,7 @@ ELSEWHERE: Final[Mapping[tuple[str, str], str]] = {
         for verb in ("join", "backup", "restore", "recover", "unlock")
     },
     ("cluster", "lock"): "orch_cli.commands.cluster_lock",
+    ("cluster", "policy"): "orch_cli.commands.cluster_policy",
     ("cluster", "update"): "orch_cli.commands.cluster_update",
     ("task", "exec"): "orch_cli.commands.exec",
     ("task", "attach"): "orch_cli.commands.attach",

@@ -84,6 +84,12 @@ RESTART_BACKOFF_BASE_MS: Final = _integer(
     "default",
     "what a delay shorter than this doubles from, once the back-off begins",
 )
+NODE_POLICY: Final = _text(
+    _G,
+    "node policy",
+    "bind:/srv bind:/mnt bind:/data bind:/var/lib/orch/binds bind-ro:/etc/localtime bind-ro:/etc/timezone",
+    "data directories and the time zone; any other path may hold the node's programs or secrets",
+)
 VOLUME_MOUNT_TIMEOUT_MS: Final = _integer(
     _G, "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not answer"
 )

@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from orch_proto import node_pb2 as _node_pb2
 from orch_proto import objects_pb2 as _objects_pb2
+from orch_proto import specs_pb2 as _specs_pb2
 from orch_proto import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -729,6 +730,7 @@ class AssignmentSet(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     CLUSTER_SUBNETS_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     type: Global___AssignmentSetType.ValueType
     applies_to: _builtins.str
     results_in: _builtins.str
@@ -742,6 +744,10 @@ class AssignmentSet(_message.Message):
     def cluster_subnets(self) -> Global___ClusterSubnets:
         """Present in the last part of a COMPLETE set, and whenever the subnets have changed."""
 
+    @_builtins.property
+    def policy(self) -> Global___AssignedPolicy:
+        """Present in the last part of a COMPLETE set, and whenever the rules have changed."""
+
     def __init__(
         self,
         *,
@@ -752,14 +758,41 @@ class AssignmentSet(_message.Message):
         more: _builtins.bool = ...,
         confirm: _builtins.bool = ...,
         cluster_subnets: Global___ClusterSubnets | None = ...,
+        policy: Global___AssignedPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "more", b"more", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AssignmentSet: _TypeAlias = AssignmentSet  # noqa: Y015
+
+@_typing.final
+class AssignedPolicy(_message.Message):
+    """The rules that administrators have set for the cluster and for this node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def cluster(self) -> _specs_pb2.PolicyRules: ...
+    @_builtins.property
+    def node(self) -> _specs_pb2.PolicyRules: ...
+    def __init__(
+        self,
+        *,
+        cluster: _specs_pb2.PolicyRules | None = ...,
+        node: _specs_pb2.PolicyRules | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "node", b"node"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AssignedPolicy: _TypeAlias = AssignedPolicy  # noqa: Y015
 
 @_typing.final
 class ClusterSubnets(_message.Message):

@@ -1,18 +1,17 @@
-"""What a container asks of a node beyond its own walls, and whether the node's policy allows it.
+"""The privileges that a task needs from its node. `orch_proto.node_policy` decides whether it gets them.
 
-One rule for the plan, the scheduler and the agent. What is asked for and what is allowed are the same words:
-``privileged``, ``host-network``, ``host-pid`` and its kin, ``seccomp`` (a filter of system calls of its own, or none),
-``cap:SYS_ADMIN``, ``device:/dev/fuse``, ``device-rules``, ``bind:/etc``. A policy for a path allows what lies below it
-as well, ``cap:ALL`` every capability; a node that allows ``privileged`` allows everything, since nothing keeps such a
-container from anything.
+Requests and rules use the same words, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``,
+``device:/dev/fuse``, ``bind:/srv`` and ``bind-ro:/proc``.
 """
 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection
+from collections.abc import Iterable
 from typing import Final
 
+from orch_proto.network_needs import DIRECT_DRIVERS
+from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MountType
 from orch_proto.volume_drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
@@ -30,6 +29,8 @@ DEVICE_RULES: Final = "device-rules"
 CAPABILITY: Final = "cap:"
 DEVICE: Final = "device:"
 BIND: Final = "bind:"
+BIND_READ_ONLY: Final = "bind-ro:"
+NETWORK_VOLUMES: Final = "network-volumes"
 #: Words for the node's own namespaces, by their field in NamespaceModes.
 _HOST_NAMESPACES: Final = {
     "pid": "host-pid",
@@ -45,27 +46,43 @@ _LEADING_OUT: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
-_PLAIN: Final = frozenset([PRIVILEGED, HOST_NETWORK, SECCOMP, APPARMOR, DEVICE_RULES, *_HOST_NAMESPACES.values()])
+_PLAIN: Final = frozenset(
+    [
+        PRIVILEGED,
+        HOST_NETWORK,
+        SECCOMP,
+        APPARMOR,
+        DEVICE_RULES,
+        NETWORK_VOLUMES,
+        *DIRECT_DRIVERS,
+        *_HOST_NAMESPACES.values(),
+    ]
+)
 #: All policies, for people.
 POLICY_WORDS: Final = ", ".join(
-    [PRIVILEGED, *sorted(_PLAIN - {PRIVILEGED}), f"{CAPABILITY}SYS_ADMIN", f"{DEVICE}/dev/NAME", f"{BIND}/PATH"]
+    [
+        PRIVILEGED,
+        *sorted(_PLAIN - {PRIVILEGED}),
+        f"{CAPABILITY}SYS_ADMIN",
+        f"{DEVICE}/dev/NAME",
+        f"{BIND}/PATH",
+        f"{BIND_READ_ONLY}/PATH",
+    ]
 )
-#: Folders that hold the node's own programs, settings, secrets and control sockets.
-_SENSITIVE: Final = (
-    "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys", "/usr",
-    "/var/lib/orch", "/var/run",
-)  # fmt: skip
-#: Files of the node that containers may read: they say where it is, not who may do what.
-_HARMLESS_TO_READ: Final = frozenset({"/etc/localtime", "/etc/timezone"})
 #: Mount options that reach beyond the named device: to a second device, or to the whole node.
 _UNSAFE_DISK_OPTIONS: Final = (
     "device=", "journal_dev=", "journal_path=", "logdev=", "rtdev=", "errors=panic", "fatal_errors=panic",
 )  # fmt: skip
 
 
-def wanted(container: ContainerSpec) -> tuple[str, ...]:
-    """What a container asks for, each once, in order."""
-    words = []
+def wanted_by_task(task: Task) -> tuple[str, ...]:
+    """Returns the privileges that a task's container and networks need."""
+    return wanted(task.spec.container, (need for attachment in task.networks for need in attachment.needs))
+
+
+def wanted(container: ContainerSpec, network_drivers: Iterable[str] = ()) -> tuple[str, ...]:
+    """What a container on networks with these drivers asks for, each once, in order."""
+    words = [driver for driver in network_drivers if driver in DIRECT_DRIVERS]
     if container.privileges.privileged:
         words.append(PRIVILEGED)
     if container.namespaces.network == "host":
@@ -79,11 +96,11 @@ def wanted(container: ContainerSpec) -> tuple[str, ...]:
     words += [f"{CAPABILITY}{name}" for name in added if name in _LEADING_OUT]
     if container.device_cgroup_rules:
         words.append(DEVICE_RULES)
-    words += [f"{DEVICE}{posixpath.normpath(device.host_path)}" for device in container.devices]
+    words += [_device_privilege(device.host_path) for device in container.devices]
     words += [
-        f"{BIND}{posixpath.normpath(mount.source)}"
+        bind_privilege(mount.source, read_only=mount.read_only)
         for mount in container.mounts
-        if mount.type == MountType.MOUNT_TYPE_BIND and is_sensitive(mount.source, read_only=mount.read_only)
+        if mount.type == MountType.MOUNT_TYPE_BIND
     ]
     for file_system in filter(None, map(file_system_of, container.mounts)):
         words += needed_to_mount(file_system)
@@ -95,57 +112,53 @@ def needed_to_mount(file_system: FileSystem) -> list[str]:
 
     Types that are not known to be safe need ``privileged``: overlay, proc, devtmpfs and others expose the node.
     """
-    if file_system.type in NETWORK_TYPES or file_system.type == "tmpfs":
+    if file_system.type in NETWORK_TYPES:
+        return [NETWORK_VOLUMES]
+    if file_system.type == "tmpfs":
         return []
     is_unsafe = any(option.startswith(_UNSAFE_DISK_OPTIONS) for option in file_system.options)
-    if file_system.type in DISK_TYPES and file_system.device.startswith("/dev/") and not is_unsafe:
-        return [f"{DEVICE}{file_system.device}"]
+    if file_system.type in DISK_TYPES and not is_unsafe:
+        return [_device_privilege(file_system.device)]
     return [PRIVILEGED]
 
 
-def is_sensitive(source: str, *, read_only: bool, more: Collection[str] = ()) -> bool:
-    """Whether a path of the node is one that a container gets only where the policy says so.
-
-    Args:
-        source: the path.
-        read_only: the container cannot write there.
-        more: further folders of the kind, where they are known: the daemon's own may be anywhere.
-    """
-    path = posixpath.normpath(source)
-    if read_only and path in _HARMLESS_TO_READ:
-        return False
-    return any(_is_below(path, folder) or _is_below(folder, path) for folder in (*_SENSITIVE, *more))
+def _device_privilege(path: str) -> str:
+    """A path identifies a device only where containers cannot put a link or a device node of their choice."""
+    path = normal_path(path)
+    return DEVICE + path if is_below(path, "/dev") and not is_below(path, "/dev/shm") else PRIVILEGED  # noqa: S108
 
 
-def first_refused(asked: Collection[str], policies: Collection[str]) -> str:
-    """The first word that a node's policy does not allow; empty when it allows all."""
-    if PRIVILEGED in policies:
-        return ""
-    return next((word for word in asked if not _allowed(word, policies)), "")
+def bind_privilege(source: str, *, read_only: bool) -> str:
+    """Returns the privilege that a bind mount needs."""
+    return (BIND_READ_ONLY if read_only else BIND) + normal_path(source)
 
 
 def check_policy(word: str) -> str:
     """Why a word is no policy; empty when it is one."""
-    if word in _PLAIN or word.removeprefix(CAPABILITY) in _LEADING_OUT:
+    if word in _PLAIN or (word.startswith(CAPABILITY) and word.removeprefix(CAPABILITY) in _LEADING_OUT):
         return ""
-    kind, _, path = word.partition(":")
-    if f"{kind}:" in (DEVICE, BIND) and path.startswith("/"):
+    if split_path(word)[1].startswith("/") and word.isprintable():
         return ""
-    return f"{word!r} is no policy; known: {POLICY_WORDS}"
+    return f"{word!r} is not a valid privilege; known: {POLICY_WORDS}"
 
 
-def _allowed(word: str, policies: Collection[str]) -> bool:
-    if word == HOST_USERNS and USERNS_DEFAULT not in policies:
-        return True
-    if word in policies or (word.startswith(CAPABILITY) and f"{CAPABILITY}ALL" in policies):
-        return True
-    kind, _, path = word.partition(":")
-    return any(
-        policy.startswith(f"{kind}:") and _is_below(path, posixpath.normpath(policy.partition(":")[2]))
-        for policy in policies
-        if path
-    )
+def split_path(word: str) -> tuple[str, str]:
+    """Splits ``bind:/srv`` into ``bind:`` and ``/srv``. The path is empty for a privilege without one."""
+    kind, colon, path = word.partition(":")
+    return (kind + colon, path) if kind + colon in (DEVICE, BIND, BIND_READ_ONLY) else (word, "")
 
 
-def _is_below(path: str, folder: str) -> bool:
+def normalize(word: str) -> str:
+    """Returns a privilege with its path, if it has one, in normal form."""
+    kind, path = split_path(word)
+    return kind + normal_path(path) if path else word
+
+
+def normal_path(path: str) -> str:
+    """Like `posixpath.normpath`, but also collapses two leading slashes."""
+    return posixpath.normpath(path).replace("//", "/")
+
+
+def is_below(path: str, folder: str) -> bool:
+    """Whether a normalized path is `folder` or lies inside it."""
     return path == folder or path.startswith(folder if folder == "/" else f"{folder}/")

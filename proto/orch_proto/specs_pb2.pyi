@@ -259,6 +259,7 @@ class ClusterSpec(_message.Message):
     QUOTAS_FIELD_NUMBER: _builtins.int
     TASK_DEFAULTS_FIELD_NUMBER: _builtins.int
     AUTOLOCK_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     autolock: _builtins.bool
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
@@ -276,6 +277,10 @@ class ClusterSpec(_message.Message):
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]: ...
     @_builtins.property
     def task_defaults(self) -> Global___TaskDefaults: ...
+    @_builtins.property
+    def policy(self) -> Global___PolicyRules:
+        """The policy of all nodes."""
+
     def __init__(
         self,
         *,
@@ -288,10 +293,11 @@ class ClusterSpec(_message.Message):
         quotas: _abc.Iterable[Global___Quota] | None = ...,
         task_defaults: Global___TaskDefaults | None = ...,
         autolock: _builtins.bool = ...,
+        policy: Global___PolicyRules | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "network", b"network", "orchestration", b"orchestration", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "network", b"network", "orchestration", b"orchestration", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -304,20 +310,26 @@ class NodeSpec(_message.Message):
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
     DESIRED_ROLE_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
     desired_role: Global___NodeRole.ValueType
     availability: Global___NodeAvailability.ValueType
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
+    @_builtins.property
+    def policy(self) -> Global___PolicyRules:
+        """This node's exceptions to the cluster's policy."""
+
     def __init__(
         self,
         *,
         annotations: _types_pb2.Annotations | None = ...,
         desired_role: Global___NodeRole.ValueType = ...,
         availability: Global___NodeAvailability.ValueType = ...,
+        policy: Global___PolicyRules | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "availability", b"availability", "desired_role", b"desired_role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "availability", b"availability", "desired_role", b"desired_role", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1109,3 +1121,29 @@ class StackSpec(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
+
+@_typing.final
+class PolicyRules(_message.Message):
+    """Privileges that tasks may or may not have, such as "bind:/srv" (`orch_proto.node_policy`)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOW_FIELD_NUMBER: _builtins.int
+    DENY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def deny(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        allow: _abc.Iterable[_builtins.str] | None = ...,
+        deny: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyRules: _TypeAlias = PolicyRules  # noqa: Y015

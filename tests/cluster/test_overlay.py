@@ -220,7 +220,10 @@ def test_tasks_on_a_macvlan_network_stand_in_the_nodes_own(three: Playground) ->
     """They have addresses of its subnet that the cluster gives once, know each other by name, and answer outsiders."""
     subnet = three.layout.subnet
     upper = next(each for each in subnet.subnets(prefixlen_diff=1) if each.network_address != subnet.network_address)
-    three.deploy("lan", LAN.replace("SUBNET", str(subnet)).replace("RANGE", str(upper)))
+    stack = LAN.replace("SUBNET", str(subnet)).replace("RANGE", str(upper))
+    assert "--allow macvlan" in three.deploy("lan", stack, ok=False).stderr
+    three.orch("cluster", "update", "--allow", "macvlan")
+    three.deploy("lan", stack)
     tasks = by_node(three, "lan_lan")
     found = set(map(address, tasks.values()))
     assert len(found) == len(tasks) == 3

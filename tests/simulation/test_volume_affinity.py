@@ -14,7 +14,7 @@ from orch_manager.scheduler.volumes import stays_with_volumes
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto.objects_pb2 import Cluster, Node, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, PUBLISH_MODE_HOST
 from orch_rpc.errors import FailedPrecondition
@@ -161,6 +161,13 @@ async def test_a_new_constraint_does_not_abandon_data(cluster: SimulatedCluster)
 @simulated
 async def test_what_is_not_pinned_does_not_block_a_drain(cluster: SimulatedCluster) -> None:
     """Network volumes, per-task volumes, global services and `x-orch.volume: any` drain as in Swarm."""
+
+    def allow_nfs(transaction: Transaction) -> None:
+        edited = transaction.edit(Cluster, "cluster")
+        edited.spec.policy.allow.append("network-volumes")
+        transaction.update(edited)
+
+    await cluster.store.update(allow_nfs, reason="allow NFS")
     anywhere, remote, everywhere = database(), database("nfs", 3, volume="nfs"), database("all", volume="all")
     anywhere.task.placement.ignore_volume_location = True
     remote.task.container.mounts[0].volume.driver.options.update(type="nfs", device=":/export")

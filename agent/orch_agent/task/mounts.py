@@ -12,6 +12,7 @@ from typing import Any
 from orch_agent.errors import TaskFailure
 from orch_agent.images.model import ImageInfo
 from orch_agent.mount_points import MountPoints
+from orch_agent.task.binds import BindSource, bind_mount
 from orch_agent.task.files import BindFile
 from orch_agent.volumes import VolumeError, VolumeStore
 from orch_proto import objects_pb2 as objects
@@ -113,22 +114,24 @@ def make_mounts(
     node: NodeFacts,
     volumes: VolumeStore,
     mounted: Mapping[str, Path],
+    binds: Mapping[int, BindSource],
 ) -> TaskMounts:
     """Makes the volumes that the task needs and lists its mounts, in the order of their targets.
 
     `mounted` has the mount points of images and of volumes with driver options, by target.
+    `binds` has the checked sources of bind mounts, by position among the task's mounts.
 
     Raises:
         TaskFailure: a source is missing or cannot be used.
     """
     mounts: dict[str, OciMount] = {}
     anonymous = []
-    for mount in task.spec.container.mounts:
+    for position, mount in enumerate(task.spec.container.mounts):
         target = os.path.normpath(expand(mount.target, task, node))
         source = expand(mount.source, task, node)
         match mount.type:
             case types.MOUNT_TYPE_BIND:
-                mounts[target] = _bind(mount, source, target)
+                mounts[target] = bind_mount(mount, binds[position], target)
             case types.MOUNT_TYPE_TMPFS:
                 mounts[target] = _tmpfs(mount, target)
             case types.MOUNT_TYPE_IMAGE:
@@ -150,20 +153,6 @@ def make_mounts(
             anonymous.append(source)
             mounts[target] = _volume(types.Mount(), source, target, lower_dirs, volumes)
     return TaskMounts(tuple(mounts[target] for target in sorted(mounts)), tuple(anonymous))
-
-
-def _bind(mount: types.Mount, source: str, target: str) -> OciMount:
-    path = Path(source)
-    if not path.exists():
-        if not mount.bind.create_host_path:
-            raise TaskFailure(
-                f"mount at {target}: {source} does not exist on this node; create it, or use a named volume",
-                types.FAILURE_REASON_MOUNT,
-            )
-        path.mkdir(parents=True, exist_ok=True)
-    recursion = "bind" if mount.bind.non_recursive else "rbind"
-    options = [recursion, "ro" if mount.read_only else "rw", mount.bind.propagation or "rprivate"]
-    return {"destination": target, "type": "bind", "source": source, "options": options}
 
 
 def _tmpfs(mount: types.Mount, target: str) -> OciMount:

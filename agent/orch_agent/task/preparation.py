@@ -25,6 +25,7 @@ from orch_agent.registry_logins import login_of
 from orch_agent.runtime import ContainerRequest
 from orch_agent.task import files, mounts, process, userns
 from orch_agent.task.apparmor import AppArmor
+from orch_agent.task.binds import BindSource
 from orch_agent.task.container_config import container_config, user_of
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.image_platform import task_platform
@@ -41,6 +42,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.families import by_family
 from orch_proto.image_mounts import image_mounts, mounted_image
+from orch_proto.node_policy import Policy
 from orch_proto.placeholders import NodeFacts, hostname_problem
 from orch_proto.volume_drivers import file_system_of
 from orch_rpc import logs
@@ -249,7 +251,7 @@ class Preparation:
         if spec.pull_policy == "never":
             return
         try:
-            check_policy(task, self._policies, self._node, self._own_folders)
+            self._check_policy(task)
             try:
                 await asyncio.to_thread(select, self._images, wanted, task_platform(task), best_only=True)
             except ImageNotFound:
@@ -297,11 +299,15 @@ class Preparation:
     async def _mount_volumes(self, task: objects.Task) -> dict[str, Path]:
         if not any(map(file_system_of, task.spec.container.mounts)):
             return {}
-        await asyncio.to_thread(check_policy, task, self._policies, self._node, self._own_folders)
+        await asyncio.to_thread(self._check_policy, task)
         _, layers = await asyncio.to_thread(self._use_image, task)
         return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points)
 
     # ---- in a thread -------------------------------------------------------------------------------
+
+    def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
+        rules = self._records.policy
+        return check_policy(task, Policy.of(self._policies, rules.cluster, rules.node), self._node, self._own_folders)
 
     def _resolve(self, task: objects.Task) -> ImageInfo:
         spec = task.spec.container
@@ -316,7 +322,7 @@ class Preparation:
         return image, self._images.lower_dirs(image)
 
     def _prepare_files(self, task: objects.Task, needs: Needs, mounted: dict[str, Path]) -> _Files:
-        check_policy(task, self._policies, self._node, self._own_folders)
+        sources = self._check_policy(task)
         image, lower = self._use_image(task)
         binds = files.write_task_files(
             self._records.folder(task.id),
@@ -326,7 +332,9 @@ class Preparation:
             secrets=needs.secrets,
             configs=needs.configs,
         )
-        made = mounts.make_mounts(task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted)
+        made = mounts.make_mounts(
+            task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources
+        )
         upper, work = self._snapshots.prepare(task.id)
         write_init_files(upper, lower)
         if shift := userns.id_shift(task, self._policies):

@@ -2,55 +2,67 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import TaskFailure
+from orch_agent.task.binds import BindRefused, BindSource, check_source
 from orch_agent.task.mounts import expanded_file_system
 from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
 from orch_proto import objects_pb2 as objects
 from orch_proto import privileges
 from orch_proto import types_pb2 as types
 from orch_proto.compatibility import has_unknown_fields
+from orch_proto.node_policy import Policy, how_to_allow
 from orch_proto.placeholders import NodeFacts, expand
 
 
 def check_policy(
-    task: objects.Task, policies: Collection[str], node: NodeFacts, own_folders: Collection[str] = ()
-) -> None:
+    task: objects.Task, policy: Policy, node: NodeFacts, own_folders: Collection[str] = ()
+) -> dict[int, BindSource]:
     """Refuses what the node's policy does not allow, whatever a manager thought; links in sources are followed.
 
     Args:
         task: what is to run.
-        policies: the words that the node allows.
+        policy: what the node allows.
         node: facts for templates.
         own_folders: where the daemon keeps its state, keys and sockets.
+
+    Returns:
+        The checked sources of the bind mounts, by position among the task's mounts. Only these may be mounted.
 
     Raises:
         TaskFailure: naming the word that the policy lacks, or the container has settings of a newer version.
     """
     spec = task.spec.container
-    asked = list(privileges.wanted(spec))
+    asked = [
+        word
+        for word in privileges.wanted_by_task(task)
+        if not word.startswith((privileges.BIND, privileges.BIND_READ_ONLY))
+    ]
     for mount in spec.mounts:
         if file_system := expanded_file_system(mount, task, node):
             asked += privileges.needed_to_mount(file_system)
-        if mount.type == types.MOUNT_TYPE_BIND:
-            real = os.path.realpath(expand(mount.source, task, node))
-            if privileges.is_sensitive(real, read_only=mount.read_only, more=own_folders):
-                asked.append(f"{privileges.BIND}{real}")
     if has_unknown_fields(task.spec.container):
         raise TaskFailure(
             "the task uses settings that this node's version of orch does not know; upgrade the node",
             types.FAILURE_REASON_START,
         )
-    refused = privileges.first_refused(asked, policies)
-    if refused:
-        raise TaskFailure(
-            f"the policy of this node does not allow {refused}; start orchd there with --allow {refused}",
-            types.FAILURE_REASON_START,
-        )
+    if refused := policy.first_refused(asked):
+        raise _refusal(f"{refused}; {how_to_allow([refused])}")
+    try:
+        return {
+            position: check_source(expand(mount.source, task, node), policy, own_folders, read_only=mount.read_only)
+            for position, mount in enumerate(spec.mounts)
+            if mount.type == types.MOUNT_TYPE_BIND
+        }
+    except BindRefused as error:
+        raise _refusal(str(error)) from error
+
+
+def _refusal(what: str) -> TaskFailure:
+    return TaskFailure(f"the policy of this node does not allow {what}", types.FAILURE_REASON_START)
 
 
 def open_up(config: dict[str, Any], task: objects.Task) -> None:
@@ -110,7 +122,7 @@ def _device_rule(text: str) -> dict[str, Any]:
 def _mapped(mapping: types.DeviceMapping) -> Iterator[dict[str, Any]]:
     """The device of a mapping, or those below the folder that it names."""
     target = mapping.container_path or mapping.host_path
-    source = Path(mapping.host_path)
+    source = Path(privileges.normal_path(mapping.host_path))  # as checked: ".." after a link leads elsewhere
     if source.is_dir():
         for path in sorted(source.rglob("*"))[:MAX_DEVICES]:
             if (found := device_at(path, f"{target}/{path.relative_to(source)}")) is not None:

@@ -21,6 +21,7 @@ from orch_agent.task import needs as task_needs
 from orch_agent.task.needs import Needs
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.dispatcher_pb2 import AssignedPolicy
 from orch_rpc import logs
 
 log = logs.get("worker")
@@ -47,6 +48,25 @@ class Records:
     def __init__(self, root: Path) -> None:
         self._root = root
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._policy_file = root.with_name(f"{root.name}-policy.pb")
+        #: The policy rules that the leader sent last. They also apply after a restart without a leader.
+        self.policy = AssignedPolicy()
+        try:
+            self.policy = AssignedPolicy.FromString(self._policy_file.read_bytes())
+        except FileNotFoundError:
+            pass
+        except (OSError, DecodeError):
+            report_damage(self._policy_file, "bind mounts are denied until a leader sends the policy")
+            self.policy.cluster.deny.append("bind:/")
+
+    def set_policy(self, policy: AssignedPolicy) -> None:
+        """Applies and stores new policy rules."""
+        data = policy.SerializeToString()
+        self.policy = AssignedPolicy.FromString(data)  # a copy, which does not keep the assignment set alive
+        try:
+            _replace(self._policy_file, data)
+        except OSError as error:
+            log.warning("policy.not_written", why=str(error))
 
     def folder(self, task_id: str) -> Path:
         """Where a task's record and files are."""

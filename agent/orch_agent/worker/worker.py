@@ -97,6 +97,8 @@ class Worker:
         delta = self._assignments.apply(received)
         if delta is None:
             return
+        if received.HasField("policy"):
+            self._records.set_policy(received.policy)
         if delta.complete:
             self._lost_at_s = None
         confirm = received.results_in if received.confirm else ""

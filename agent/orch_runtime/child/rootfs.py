@@ -63,10 +63,14 @@ def open_rootfs(rootfs: RootfsPlan, base: str) -> int:
 def _open_source(mount: MountPlan, flags: int) -> int:
     """Copy a bind's source; links below it are its users' work, and lead nowhere else."""
     subpath = mount.get("subpath", "")
-    if not subpath:
+    if mount.get("no_symlinks"):
+        top = os.open("/", os.O_PATH)
+        part = mounts.open_in_root(top, mount["source"], os.O_PATH, resolve=mounts.RESOLVE_NO_SYMLINKS)
+    elif subpath:
+        top = os.open(mount["source"], os.O_PATH | os.O_DIRECTORY)
+        part = mounts.open_in_root(top, subpath, os.O_PATH)
+    else:
         return mounts.open_tree(mounts.AT_FDCWD, mount["source"], flags)
-    top = os.open(mount["source"], os.O_PATH | os.O_DIRECTORY)
-    part = mounts.open_in_root(top, subpath, os.O_PATH)
     os.close(top)
     tree = mounts.open_tree(part, "", flags | mounts.AT_EMPTY_PATH)
     os.close(part)
@@ -139,6 +143,8 @@ def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
             mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_SLAVE, name=target)
     fd = mounts.open_target(root_fd, target, directory=mounts.is_directory(tree), no_symlinks=target in _STRICT_TARGETS)
     mounts.move_mount_fd(tree, fd, f"{mount['source']} on {target}")
+    for path in mount.get("hidden", ()):
+        _mask(tree, path)  # by descriptor: links in the image could redirect a second lookup of the target
     os.close(fd)
     os.close(tree)
 

@@ -34,6 +34,10 @@ _NO_MEANING = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tm
 SUBPATH_OPTION = "x-orch.subpath="
 #: Not of the specification: the container gets a private copy of the source, which must be a small regular file.
 COPY_OPTION = "x-orch.copy"
+#: Not of the specification: the bind mount fails if any component of its source is a symbolic link.
+NO_SYMLINKS_OPTION = "x-orch.nosymlinks"
+#: Not of the specification: `x-orch.hide=a/b` masks that path inside a bind mount.
+HIDE_OPTION = "x-orch.hide="
 FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"}
 # Roots of the kernel's trees that need nothing of the container's own files. /sys is not among them: sysfs shows the
 # network namespace of whoever mounts it, which is known only when the request comes.
@@ -50,9 +54,9 @@ def read_mount(reader: Reader) -> MountPlan:
     flags = attributes = propagation = 0
     data: list[str] = []
     subpath = ""
+    options = reader.texts("options", 64)
     bind = kind == "bind"
     recursive = False
-    options = reader.texts("options", 64)
     for position, option in enumerate(options):
         if option in ("bind", "rbind", COPY_OPTION):
             bind = True
@@ -67,7 +71,7 @@ def read_mount(reader: Reader) -> MountPlan:
             raise InvalidConfig(f"{reader.where('options')}[{position}]", f"{option} is not supported by this runtime")
         elif option.startswith(SUBPATH_OPTION):
             subpath = option.removeprefix(SUBPATH_OPTION)
-        elif option not in _NO_MEANING:
+        elif option not in _NO_MEANING and option != NO_SYMLINKS_OPTION and not option.startswith(HIDE_OPTION):
             data.append(option)
     reader.ignore("options")
     reader.finish()
@@ -92,6 +96,8 @@ def read_mount(reader: Reader) -> MountPlan:
         "recursive": recursive,
         "subpath": subpath,
         "copy": COPY_OPTION in options,
+        "no_symlinks": NO_SYMLINKS_OPTION in options,
+        "hidden": [option.removeprefix(HIDE_OPTION) for option in options if option.startswith(HIDE_OPTION)],
         "options": [[key, value] for key, _, value in (entry.partition("=") for entry in data)],
     }
 

@@ -149,6 +149,13 @@ def _names(path: str) -> list[str]:
     return [name for name in reversed(path.split("/")) if name not in ("", ".")]
 
 
+def _ensure_directory(name: str, dir_fd: int) -> None:
+    try:
+        os.mkdir(name, 0o755, dir_fd=dir_fd)
+    except FileExistsError:
+        return  # another task created it at the same time
+
+
 def _make_target(root_fd: int, path: str, *, directory: bool, most_links: int) -> int:
     """Walk beneath root_fd, one name at a time and by descriptor alone: whoever changes names meanwhile changes little.
 
@@ -167,7 +174,7 @@ def _make_target(root_fd: int, path: str, *, directory: bool, most_links: int) -
                 fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=opened[-1])
             except FileNotFoundError:
                 if names or directory:
-                    os.mkdir(name, 0o755, dir_fd=opened[-1])
+                    _ensure_directory(name, opened[-1])
                 else:
                     flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
                     os.close(os.open(name, flags, 0o644, dir_fd=opened[-1]))

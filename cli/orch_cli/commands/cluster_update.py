@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Mapping
 from typing import Final
 
+from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.verbs import Verb
 
@@ -20,6 +21,7 @@ def _duration_ms(text: str) -> int:
 
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
+    add_policy_flags(parser)
     parser.add_argument(
         "--cert-expiry", type=_duration_ms, default=None, metavar="DURATION", help="life of nodes' certificates (90d)"
     )
@@ -50,12 +52,13 @@ async def _run_update(arguments: argparse.Namespace) -> int:
         arguments.task_history_limit,
         arguments.data_path_port,
     )
-    if all(value is None for value in wanted):
+    if all(value is None for value in wanted) and not has_policy_flags(arguments):
         raise UsageError("cannot update the cluster", "nothing to change was named", "see orch cluster update --help")
     async with control(arguments.host) as stub:
         with calling("ask for the state of the cluster"):
             info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
         spec = info.cluster.spec
+        apply_policy_flags(arguments, spec.policy)
         if arguments.cert_expiry is not None:
             spec.ca.node_certificate_lifetime_ms = arguments.cert_expiry
         if arguments.dispatcher_heartbeat is not None:

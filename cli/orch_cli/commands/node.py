@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.verbs import Verb
@@ -177,6 +178,7 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
     parser.add_argument("--hostname", default="", metavar="NAME", help="rename the node; constraints use the new name")
+    add_policy_flags(parser)
     _add_force(parser)
 
 
@@ -191,7 +193,9 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
 
     labels = parse_pairs(arguments.label_add, "label")
-    if not (arguments.availability or labels or arguments.hostname or arguments.label_rm):
+    if not (
+        arguments.availability or labels or arguments.hostname or arguments.label_rm or has_policy_flags(arguments)
+    ):
         raise UsageError("nothing to change", "no flag is given", "see `orch node update --help`")
     async with control(arguments.host) as stub:
         await _change(
@@ -200,6 +204,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
             _availability(arguments.availability),
             labels,
             arguments.label_rm,
+            policy_flags=arguments,
             force=arguments.force,
             hostname=arguments.hostname,
         )
@@ -220,6 +225,7 @@ async def _change(
     add: Mapping[str, str],
     remove: list[str],
     *,
+    policy_flags: argparse.Namespace | None = None,
     force: bool,
     hostname: str = "",
 ) -> None:
@@ -236,6 +242,8 @@ async def _change(
         if availability is not None:
             spec.availability = availability
         spec.annotations.name = hostname or spec.annotations.name
+        if policy_flags is not None:
+            apply_policy_flags(policy_flags, spec.policy)
         spec.annotations.labels.update(add)
         for name in remove:
             if name not in spec.annotations.labels:

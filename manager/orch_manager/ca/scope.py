@@ -10,7 +10,7 @@ Each check looks a reference up exactly as its handler does. A handler that wait
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
 from orch_manager import tasks as states
@@ -124,7 +124,7 @@ class StackScope:
         self._require_names(prefix, Secret, spec.external_secrets)
         self._require_names(prefix, Config, spec.external_configs)
         self._require_names(prefix, Network, (each for each in spec.external_networks if not self._is_shared(each)))
-        self._check_subnets(prefix, spec.networks)
+        self._check_networks(prefix, spec.networks)
         for volume in spec.volumes:
             _check_volume(prefix, volume)
         for service in spec.services:
@@ -135,7 +135,7 @@ class StackScope:
         spec = getattr(request.spec, word)
         self._definition(prefix, spec)
         _check_volume(prefix, request.spec.volume)
-        self._check_subnets(prefix, [request.spec.network])
+        self._check_networks(prefix, [request.spec.network])
         if isinstance(spec, ServiceSpec):
             self._service(prefix, spec)
 
@@ -149,7 +149,7 @@ class StackScope:
             # An admin may have deployed the previous version with rights that were since withdrawn.
             self._service(prefix, present.previous_spec)
         _check_volume(prefix, request.spec.volume)
-        self._check_subnets(prefix, [request.spec.network])
+        self._check_networks(prefix, [request.spec.network])
         if request.spec.WhichOneof("spec") == "service":
             self._service(prefix, request.spec.service)
 
@@ -224,6 +224,17 @@ class StackScope:
             known = (ANONYMOUS_PREFIX, *map(name_of, self._reader.all(Volume)))
             names += [name for name in known if name.startswith(start)]
         self._require_names(prefix, Volume, names)
+
+    def _check_networks(self, prefix: str, networks: Collection[NetworkSpec]) -> None:
+        """Refuses networks that affect more than the user's own stacks."""
+        for spec in networks:
+            if spec.driver in DIRECT_DRIVERS:
+                raise PermissionDenied(
+                    f"cannot define network {spec.annotations.name}",
+                    f"{spec.driver} reaches the nodes' LAN, and you are limited to stacks that begin with {prefix!r}",
+                    "ask an admin to create it under that name, and declare it as external",
+                )
+        self._check_subnets(prefix, networks)
 
     def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
         """Refuses new subnets that would cut off other stacks from addresses outside the cluster."""

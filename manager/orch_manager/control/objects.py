@@ -72,8 +72,9 @@ _CHECKS: Final[dict[str, Any]] = {
     "config": validation.config,
     "volume": validation.volume,
     "cluster": validation.cluster,
+    "node": lambda spec: validation.policy(spec.policy),
 }
-_MADE_BY_PEOPLE: Final = frozenset(_CHECKS) - {"cluster"}
+_MADE_BY_PEOPLE: Final = frozenset(_CHECKS) - {"cluster", "node"}
 
 
 class Objects:
@@ -246,7 +247,8 @@ class Objects:
         if isinstance(item, Cluster) and _without_tunables(item.spec) != _without_tunables(spec):
             raise InvalidArgument(
                 what,
-                "only the certificates' lifetime, the heartbeat period, the task history and the data-path port "
+                "only the node policy, "
+                "the certificates' lifetime, the heartbeat period, the task history and the data-path port "
                 "can change this way",
                 "lock it with orch cluster lock, rotate its root with orch cluster ca --rotate",
             )
@@ -393,6 +395,7 @@ def _check(label: str, spec: Any, what: str) -> None:
 def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
     bare = ClusterSpec()
     bare.CopyFrom(spec)
+    bare.ClearField("policy")
     bare.ca.ClearField("node_certificate_lifetime_ms")
     bare.dispatcher.ClearField("heartbeat_period_ms")
     bare.orchestration.ClearField("task_history_limit")

@@ -2,30 +2,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from orch_manager.cluster_policy import cluster_rules
 from orch_manager.store.tables import Reader
 from orch_proto import privileges
-from orch_proto.objects_pb2 import Node
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.node_policy import Policy, how_to_allow
+from orch_proto.objects_pb2 import Network, Node
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.volume_drivers import file_system_of
 from orch_rpc.errors import PolicyRefusal
 
 
-def check_policies(reader: Reader, spec: ServiceSpec, what: str) -> None:
+def check_policies(
+    reader: Reader, spec: ServiceSpec, what: str, new_networks: Mapping[str, NetworkSpec] | None = None
+) -> None:
     """Refuses what no node's policy allows: it could only wait for ever.
 
     Args:
         reader: has the nodes.
         spec: the service.
         what: what cannot be done, for the message.
+        new_networks: the networks that the same request creates, by id.
 
     Raises:
         PolicyRefusal: naming the word that the policies lack.
     """
-    asked = privileges.wanted(spec.task.container)
-    policies = [node.description.policies for node in reader.all(Node)]
-    refused = [privileges.first_refused(asked, policy) for policy in policies]
-    if asked and refused and all(refused):
-        nowhere = [word for word in asked if all(privileges.first_refused([word], policy) for policy in policies)]
+    drivers = (
+        network.spec.driver
+        if (network := reader.get(Network, each.target))
+        else (new_networks or {}).get(each.target, NetworkSpec()).driver
+        for each in spec.task.networks
+    )
+    asked = privileges.wanted(spec.task.container, drivers)
+    if not asked:
+        return
+    rules = cluster_rules(reader)
+    policies = [Policy.of_node(node, rules) for node in reader.all(Node)]
+    refused = [policy.first_refused(asked) for policy in policies]
+    if refused and all(refused):
+        nowhere = [word for word in asked if not any(policy.allows(word) for policy in policies)]
         words = nowhere or [refused[0]]
         causes = "".join(
             f" (to mount volume {mount.source} of type {file_system.type})"
@@ -35,6 +51,5 @@ def check_policies(reader: Reader, spec: ServiceSpec, what: str) -> None:
         raise PolicyRefusal(
             what,
             f"service {spec.annotations.name} asks for {', '.join(words)}{causes}, which the policy of no node allows",
-            f"start orchd with {' '.join(f'--allow {word}' for word in words)} on nodes that shall run it, "
-            "or do without",
+            how_to_allow(words),
         )

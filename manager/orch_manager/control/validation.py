@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from orch_manager.allocator.addresses import NoAddress, check_subnet
 from orch_manager.control import network_drivers
 from orch_manager.scheduler.constraints import ConstraintSyntaxError, check_preference, parse
-from orch_proto import defaults
+from orch_proto import defaults, privileges
 from orch_proto.data_path import port_problem
 from orch_proto.file_templates import problem_of
 from orch_proto.generic_resources import reservation_problems
@@ -34,6 +34,7 @@ from orch_proto.specs_pb2 import (
     ConfigSpec,
     ContainerSpec,
     NetworkSpec,
+    PolicyRules,
     SecretSpec,
     ServiceSpec,
     StackSpec,
@@ -362,8 +363,16 @@ def volume(spec: VolumeSpec) -> Problems:
         yield f"'{name}' is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
 
 
+def policy(rules: PolicyRules) -> Problems:
+    """Problems of the policy rules of the cluster or a node."""
+    yield from filter(None, map(privileges.check_policy, (*rules.allow, *rules.deny)))
+    for word in sorted(set(map(privileges.normalize, rules.allow)) & set(map(privileges.normalize, rules.deny))):
+        yield f"{word!r} is both allowed and denied"
+
+
 def cluster(spec: ClusterSpec) -> Problems:
     """Problems of what people set for the whole cluster; 0 stands for the default."""
+    yield from policy(spec.policy)
     lifetime_ms = spec.ca.node_certificate_lifetime_ms
     if lifetime_ms and not (
         defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS <= lifetime_ms <= defaults.ROOT_CERTIFICATE_LIFETIME_MS

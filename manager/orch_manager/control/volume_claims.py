@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager import tasks as states
+from orch_manager.cluster_policy import cluster_rules
 from orch_manager.keepers.volume_claims import set_claims
 from orch_manager.scheduler.affinity import Affinities
 from orch_manager.scheduler.nodes import NodeSet
@@ -78,7 +79,7 @@ def _dependents(reader: Reader, node: Node) -> dict[str, set[str]]:
     held = {claim.volume for claim in node.volume_claims if not claim.released}
     if not held:
         return {}
-    nodes = NodeSet()
+    nodes = NodeSet(cluster_rules(reader))
     for each in reader.all(Node):
         nodes.put_node(each)
     found: dict[str, set[str]] = {}

@@ -11,12 +11,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from orch_manager import tasks as states
+from orch_manager.cluster_policy import cluster_rules
 from orch_manager.dispatcher.endpoints import EndpointBook, meshed_network
 from orch_manager.registry_logins import login_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
+    AssignedPolicy,
     Assignment,
     AssignmentAction,
     AssignmentChange,
@@ -26,7 +28,7 @@ from orch_proto.dispatcher_pb2 import (
     ServiceEndpoints,
 )
 from orch_proto.image_mounts import all_images
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
 _REMOVE: Final = AssignmentAction.ASSIGNMENT_ACTION_REMOVE
@@ -71,6 +73,7 @@ class NodeAssignments:
         #: The network that this node has for the published ports of a service, by service.
         self._meshed: dict[str, str] = {}
         self._subnets: ClusterSubnets | None = None
+        self._policy: AssignedPolicy | None = None
         self._dirty_tasks: dict[str, None] = {}
         self._dirty_objects: dict[Key, None] = {}
         self._dirty_services: dict[str, None] = {}
@@ -100,6 +103,12 @@ class NodeAssignments:
         """Returns the cluster's subnets, or None if they are the same as at the last call."""
         before, self._subnets = self._subnets, self._book.subnets()
         return None if before == self._subnets else self._subnets
+
+    def changed_policy(self) -> AssignedPolicy | None:
+        """Returns the node's policy rules, or None if they are the same as at the last call."""
+        node = self._reader.get(Node, self._node_id) or Node()
+        before, self._policy = self._policy, AssignedPolicy(cluster=cluster_rules(self._reader), node=node.spec.policy)
+        return None if before == self._policy else self._policy
 
     @staticmethod
     def _concerns_agent(old: StoreObject | None, new: StoreObject | None) -> bool:

@@ -141,6 +141,8 @@ class Hub:
         if event.kind is Cluster:
             if isinstance(new, Cluster):
                 self.set_heartbeat_period(new.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS)
+            for session in self.sessions.values():
+                session.mark_assignments()  # the policy may have changed
             return
         if event.kind is Network:
             # A name or subnet that changed concerns the services on it.
@@ -206,6 +208,7 @@ class Hub:
             self._data_paths_changed()
         if session is not None and isinstance(old, Node) and _concerns_node(old, event.new):
             session.send(ManagerMessage(node=event.new))
+            session.mark_assignments()  # the policy may have changed
 
     def _data_paths_changed(self) -> None:
         """Every node is told where overlay traffic of all nodes comes from and goes to."""

@@ -192,7 +192,8 @@ class _Stream:
         all_told = not self._session.assignments.services_wait
         confirm = all_told and self._hub.partings.told(self._session.node_id, self._number + 1)
         subnets = self._session.assignments.changed_subnets()
-        if not changes and subnets is None and not complete and not confirm:
+        policy = self._session.assignments.changed_policy()
+        if not changes and subnets is None and policy is None and not complete and not confirm:
             return
         self._number += 1
         results_in = f"{self._session.session_id}-{self._number}"
@@ -200,6 +201,8 @@ class _Stream:
             part.confirm = confirm and not part.more
             if subnets is not None and not part.more:
                 part.cluster_subnets.CopyFrom(subnets)
+            if policy is not None and not part.more:
+                part.policy.CopyFrom(policy)
             await self._write(ManagerMessage(assignments=part))
         self._held = results_in
 

@@ -58,7 +58,7 @@ class Demand:
             ports=tuple(host_ports(task.endpoint.ports)),
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
-            privileges=privileges.wanted(task.spec.container),
+            privileges=privileges.wanted_by_task(task),
             protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
@@ -113,7 +113,7 @@ def _version(demand: Demand, info: NodeInfo) -> str:
 
 
 def _policy(demand: Demand, info: NodeInfo) -> str:
-    refused = privileges.first_refused(demand.privileges, info.node.description.policies) if demand.privileges else ""
+    refused = info.policy.first_refused(demand.privileges) if demand.privileges else ""
     return f"{refused} not allowed" if refused else ""
 
 

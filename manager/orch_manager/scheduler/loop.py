@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from orch_manager import tasks as states
+from orch_manager.cluster_policy import cluster_rules
 from orch_manager.scheduler.nodes import NodeSet
 from orch_manager.scheduler.placing import place
 from orch_manager.scheduler.quotas import within_quotas
@@ -38,7 +39,7 @@ class Scheduler:
 
     def reset(self, reader: Reader) -> None:
         """Counts anew what is on each node."""
-        self._nodes = NodeSet()
+        self._nodes = NodeSet(cluster_rules(reader))
         self._pending.clear()
         self._unplaced.clear()
         for node in reader.all(Node):
@@ -51,6 +52,7 @@ class Scheduler:
         if isinstance(new, Task) or isinstance(old, Task):
             self._observe_task(object_id, old, new if isinstance(new, Task) else None)
         elif isinstance(new, Cluster):
+            self._nodes.set_cluster_rules(new.spec.policy)
             self._retry()  # a quota may have been raised
         elif isinstance(new, Node):
             self._nodes.put_node(new)

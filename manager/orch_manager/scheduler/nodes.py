@@ -8,9 +8,11 @@ from collections.abc import Iterable
 from orch_manager import tasks as states
 from orch_manager.scheduler.volumes import VolumeIndex
 from orch_proto import defaults, generic_resources
+from orch_proto.node_policy import Policy
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.published_ports import HostPort, PortIndex, place_of
 from orch_proto.restart import was_lost
+from orch_proto.specs_pb2 import PolicyRules
 from orch_proto.types_pb2 import GenericResource, PortConfig, PublishMode
 
 
@@ -22,10 +24,22 @@ def host_ports(ports: Iterable[PortConfig]) -> list[HostPort]:
 class NodeInfo:
     """One node and what is on it."""
 
-    __slots__ = ("_failures", "_held", "by_service", "cpu_free", "memory_free_bytes", "node", "ports", "total")
+    __slots__ = (
+        "_failures",
+        "_held",
+        "by_service",
+        "cpu_free",
+        "memory_free_bytes",
+        "node",
+        "policy",
+        "ports",
+        "total",
+    )
 
     def __init__(self, node: Node) -> None:
         self.node = node
+        #: Kept up to date by `NodeSet`.
+        self.policy = Policy(())
         self._held: dict[str, tuple[Task, bool]] = {}
         #: Wanted tasks of each service: what spread looks at.
         self.by_service: Counter[str] = Counter()
@@ -117,7 +131,8 @@ class NodeInfo:
 class NodeSet:
     """All nodes. Fed with every version of nodes and tasks, in order; feeding the same twice changes nothing."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_rules: PolicyRules | None = None) -> None:
+        self._cluster_rules = cluster_rules
         self.infos: dict[str, NodeInfo] = {}
         self.volumes = VolumeIndex()
         self._where: dict[str, str] = {}
@@ -131,6 +146,13 @@ class NodeSet:
             self.infos[node.id] = NodeInfo(node)
         else:
             info.set_node(node)
+        self.infos[node.id].policy = Policy.of_node(node, self._cluster_rules)
+
+    def set_cluster_rules(self, rules: PolicyRules) -> None:
+        """Applies the cluster's policy to all nodes."""
+        self._cluster_rules = rules
+        for info in self.infos.values():
+            info.policy = Policy.of_node(info.node, rules)
 
     def drop_node(self, node_id: str) -> None:
         """A node is gone."""

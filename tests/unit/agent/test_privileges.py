@@ -12,6 +12,7 @@ from orch_agent.task.container_config import container_config
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.unconfined import own_capabilities
 from orch_proto import privileges
+from orch_proto.node_policy import Policy
 from orch_proto.objects_pb2 import Task
 from orch_proto.placeholders import NodeFacts
 from orch_proto.specs_pb2 import ContainerSpec
@@ -28,24 +29,24 @@ def binding(source: str, *, read_only: bool = False) -> ContainerSpec:
 @pytest.mark.parametrize("source", ["/", "/etc", "/etc/passwd", "/var", "/var/run/docker.sock", "/srv/../proc"])
 def test_sensitive_binds_are_asked_for(source: str) -> None:
     """Folders with the node's settings, programs and sockets, what is below them and above them, need a policy."""
-    assert privileges.wanted(binding(source))[0].startswith("bind:")
+    assert Policy.of().first_refused(privileges.wanted(binding(source))).startswith("bind:")
 
 
 def test_other_binds_need_no_policy() -> None:
     """Data folders, and the node's time zone for reading, are anybody's."""
-    assert privileges.wanted(binding("/srv/data")) == ()
-    assert privileges.wanted(binding("/etc/localtime", read_only=True)) == ()
+    assert not Policy.of().first_refused(privileges.wanted(binding("/srv/data")))
+    assert not Policy.of().first_refused(privileges.wanted(binding("/etc/localtime", read_only=True)))
     assert privileges.wanted(binding("/etc/localtime")) == ("bind:/etc/localtime",)
 
 
 def test_what_a_policy_allows() -> None:
     """A policy allows its own word and what is below its path; privileged allows all; nothing is allowed by default."""
     asked = ("host-network", "device:/dev/snd/timer", "bind:/etc/ssl")
-    assert privileges.first_refused(asked, ()) == "host-network"
-    assert privileges.first_refused(asked, ("host-network", "device:/dev/snd", "bind:/etc")) == ""
-    assert privileges.first_refused(("bind:/etcetera",), ("bind:/etc",)) == "bind:/etcetera"
-    assert privileges.first_refused(("device:/dev/a",), ("bind:/",)) == "device:/dev/a"
-    assert privileges.first_refused(asked, ("privileged",)) == ""
+    assert Policy.of().first_refused(asked) == "host-network"
+    assert Policy.of(("host-network", "device:/dev/snd", "bind:/etc")).first_refused(asked) == ""
+    assert Policy.of(("bind:/etc",)).first_refused(("bind:/etcetera",)) == "bind:/etcetera"
+    assert Policy.of(("bind:/",)).first_refused(("device:/dev/a",)) == "device:/dev/a"
+    assert Policy.of(("privileged",)).first_refused(asked) == ""
 
 
 def test_policies_are_checked_as_they_are_written() -> None:
@@ -63,8 +64,8 @@ def test_the_agent_follows_links(tmp_path: Path) -> None:
     task = Task()
     task.spec.container.CopyFrom(binding(str(tmp_path / "link")))
     with pytest.raises(TaskFailure, match="bind:/etc"):
-        check_policy(task, (), NODE)
-    check_policy(task, ("bind:/etc",), NODE)
+        check_policy(task, Policy.of(), NODE)
+    check_policy(task, Policy.of(("bind:/etc",)), NODE)
 
 
 def config_of(task: Task) -> dict[str, object]:
@@ -140,8 +141,8 @@ def test_leaving_the_default_filter_needs_the_nodes_policy() -> None:
     assert privileges.wanted(container) == ()
     container.privileges.seccomp = "unconfined"
     assert privileges.wanted(container) == ("seccomp",)
-    assert privileges.first_refused(["seccomp"], ()) == "seccomp"
-    assert privileges.first_refused(["seccomp"], ("seccomp",)) == ""
+    assert Policy.of().first_refused(["seccomp"]) == "seccomp"
+    assert Policy.of(("seccomp",)).first_refused(["seccomp"]) == ""
     assert privileges.check_policy("seccomp") == ""
 
 
@@ -150,10 +151,8 @@ def test_namespaces_capabilities_and_rules_are_asked_for() -> None:
     spec = ContainerSpec(cap_add=["CAP_SYS_ADMIN", "net_admin", "KILL"], device_cgroup_rules=["c 189:* rwm"])
     spec.namespaces.pid = spec.namespaces.uts = "host"
     assert privileges.wanted(spec) == ("host-pid", "host-uts", "cap:SYS_ADMIN", "device-rules")
-    assert (
-        privileges.first_refused(privileges.wanted(spec), ("host-pid", "host-uts", "device-rules")) == "cap:SYS_ADMIN"
-    )
-    assert not privileges.first_refused(("cap:SYS_ADMIN",), ("cap:ALL",))
+    assert Policy.of(("host-pid", "host-uts", "device-rules")).first_refused(privileges.wanted(spec)) == "cap:SYS_ADMIN"
+    assert not Policy.of(("cap:ALL",)).first_refused(("cap:SYS_ADMIN",))
     assert not any(privileges.check_policy(word) for word in ("host-ipc", "cap:SYS_PTRACE", "device-rules"))
 
 
@@ -162,9 +161,10 @@ def test_the_daemons_own_folders_are_sensitive(tmp_path: Path) -> None:
     spec = binding(str(tmp_path / "state/identity"))
     task = Task(id="t")
     task.spec.container.CopyFrom(spec)
-    check_policy(task, (), NODE)
+    policy = Policy.of([f"bind:{tmp_path}"])
+    check_policy(task, policy, NODE)
     with pytest.raises(TaskFailure, match="bind:"):
-        check_policy(task, (), NODE, [str(tmp_path / "state")])
+        check_policy(task, policy, NODE, [str(tmp_path / "state")])
 
 
 def test_the_nodes_namespaces() -> None:
@@ -185,4 +185,4 @@ def test_settings_of_a_newer_version_are_rejected() -> None:
     task = Task()
     task.spec.container.mounts.add().MergeFromString(b"\xc0\x3e\x01")  # field 1000
     with pytest.raises(TaskFailure, match="upgrade the node"):
-        check_policy(task, (), NODE)
+        check_policy(task, Policy.of(), NODE)

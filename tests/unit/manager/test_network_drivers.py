@@ -14,6 +14,7 @@ from orch_manager.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import Overlay
 from orch_proto.network_needs import first_missing, needs_of
+from orch_proto.node_policy import Policy
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
 from orch_proto.types_pb2 import IpamPool
@@ -80,7 +81,10 @@ def test_a_service_goes_where_its_networks_can_be(cluster: Any) -> None:
     for node in cluster.all(Node):
         node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
         node.status.state = NodeState.NODE_STATE_READY
-        answers.append(refusal(Demand.of(task), NodeInfo(node)))
+        info = NodeInfo(node)
+        assert refusal(Demand.of(task), info) == ("policy", "macvlan not allowed")
+        info.policy = Policy.of(["macvlan"])
+        answers.append(refusal(Demand.of(task), info))
     assert sorted(answers) == [("", ""), ("network", "kernel has no macvlan")]
 
 

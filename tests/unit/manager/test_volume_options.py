@@ -27,7 +27,7 @@ def mounting(driver: str = "local", **options: str) -> ServiceSpec:
 @pytest.mark.parametrize(
     ("kind", "device", "options", "needed"),
     [
-        ("nfs", ":/export", "addr=files", ""),
+        ("nfs", ":/export", "addr=files", "network-volumes"),
         ("tmpfs", "tmpfs", "size=1m", ""),
         ("ext4", "/dev/vg/../sda1", "", "device:/dev/sda1"),
         ("ext4", "/srv/link", "", "privileged"),

@@ -140,6 +140,15 @@ def test_a_service_may_not_reach_beyond_its_stack(
             scope(LIMITED, f"Control/{method}", request)
 
 
+@pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
+def test_lan_networks_are_denied(scope: StackScope, driver: str) -> None:
+    """A limited user cannot define a network on the nodes' LAN, whatever the nodes allow."""
+    request = apply_request()
+    request.spec.networks.add(driver=driver).annotations.name = "shop_lan"
+    with pytest.raises(PermissionDenied, match="LAN"):
+        scope(LIMITED, "Control/ApplyStack", request)
+
+
 def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
     """Exec into another stack is denied."""
     scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))

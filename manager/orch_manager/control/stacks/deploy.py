@@ -294,7 +294,7 @@ class Deployer:
             refuse_other_mode(present, spec, self._what)
         self._ports.check(spec, present.id if present else "", self._what)
         self._refuse_impossible_reservations(spec)
-        check_policies(self._reader, spec, self._what)
+        check_policies(self._reader, spec, self._what, self._new_networks)
         check_hostname(self._reader, spec, self._what)
         if present is not None:
             spec.task.force_update = present.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)

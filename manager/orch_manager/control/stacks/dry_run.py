@@ -9,6 +9,7 @@ from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 
 from orch_manager import tasks as states
+from orch_manager.cluster_policy import cluster_rules
 from orch_manager.orchestrator import jobs, slots, updating
 from orch_manager.orchestrator.slots import Create, SetDesired, Situation, Slots
 from orch_manager.scheduler.filters import Demand, explain, refusal
@@ -156,7 +157,7 @@ class DryRun:
 
     def __init__(self, reader: Reader, written: Sequence[StoreObject], service_ids: Sequence[str], now_ms: int) -> None:
         self._now_ms = now_ms
-        self._nodes = nodes = NodeSet()
+        self._nodes = nodes = NodeSet(cluster_rules(reader))
         nodes_by_id = {node.id: node for node in reader.all(Node)}
         for node in nodes_by_id.values():
             nodes.put_node(node)

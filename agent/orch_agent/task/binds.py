@@ -1,0 +1,140 @@
+"""Bind mounts: resolves a source once, checks the result against the node's policy, and mounts exactly that.
+
+Containers can replace anything below a writable directory with a symbolic link at any time. The checked path contains
+no links, and every later use opens it with ``RESOLVE_NO_SYMLINKS``, so a swapped link fails the task.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from orch_agent.errors import TaskFailure
+from orch_proto import types_pb2 as types
+from orch_proto.node_policy import Policy, Rules, how_to_allow
+from orch_proto.privileges import BIND, bind_privilege, is_below, normal_path, split_path
+from orch_runtime.config.mounts import HIDE_OPTION, NO_SYMLINKS_OPTION
+from orch_runtime.errors import KernelError
+from orch_runtime.kernel.mounts import open_target
+
+_MAX_LINKS: Final = 40  # path_resolution(7)
+_PROPAGATIONS: Final = ("private", "rprivate", "slave", "rslave", "shared", "rshared")
+
+
+class BindRefused(Exception):  # noqa: N818 - named for the condition
+    """Raised when the node's policy does not allow the source of a bind mount."""
+
+
+@dataclass(frozen=True, slots=True)
+class BindSource:
+    """A source that the policy allows."""
+
+    #: Absolute, and free of symbolic links when it was checked.
+    path: str
+    #: Whether the policy would also allow writing.
+    may_write: bool
+    #: The daemon's directories below `path`, relative to it. The container sees them empty.
+    hidden: tuple[str, ...] = ()
+
+
+def check_source(source: str, policy: Policy, own_folders: Collection[str], *, read_only: bool) -> BindSource:
+    """Resolves the source of a bind mount. `own_folders` hold the daemon's state, keys and sockets.
+
+    Raises:
+        BindRefused: the message says why, and how to allow it.
+    """
+    if not source.startswith("/") or "\0" in source:
+        raise BindRefused(f"the bind source {source!r}; use an absolute path")
+    source = normal_path(source)
+    folders = [path for level in policy.levels for kind, path in map(split_path, level.allow) if kind == BIND]
+    try:
+        path = os.path.realpath(source)
+        shared = {os.path.realpath(folder) for folder in folders} - {"/"}
+        policy = Policy(tuple(_resolve_rules(level, shared) for level in policy.levels))
+        named = _follow_trusted_links(source, shared)
+        roots = (_follow_trusted_links(folder, shared) for folder in folders)
+        around = [root for root in roots if root != "/" and is_below(named, root)]
+    except OSError as error:
+        raise BindRefused(f"the bind source {source}, which changed while it was checked") from error
+    if around and not any(is_below(path, folder) for folder in around):
+        raise BindRefused(f"{source}: a symbolic link leads out of {around[0]} to {path}; mount the target directly")
+    if not policy.allows(privilege := bind_privilege(path, read_only=read_only)):
+        raise BindRefused(f"{privilege}; {how_to_allow([privilege])}")
+
+    own = [os.path.realpath(folder) for folder in own_folders]
+    unwritable = _protected(path, policy, [*own, os.path.realpath(sys.prefix)], read_only=False)
+    protected = _protected(path, policy, own, read_only=True) if read_only else unwritable
+    if protected and (not read_only or path in protected):
+        advice = how_to_allow(bind_privilege(each, read_only=read_only) for each in protected)
+        raise BindRefused(f"{privilege}, which exposes orch's own files; {advice}")
+    hidden = tuple(os.path.relpath(each, path) for each in protected)
+    return BindSource(path, policy.allows(BIND + path) and not unwritable, hidden)
+
+
+def _protected(path: str, policy: Policy, folders: Collection[str], *, read_only: bool) -> list[str]:
+    """Returns the parts of orch's directories that mounting `path` exposes, unless a rule names them explicitly."""
+    if policy.allows(f"{BIND}/"):
+        return []
+    parts = []
+    for folder in folders:
+        if is_below(path, folder) or is_below(folder, path):
+            part = max(path, folder, key=len)
+            configured = (rule for level in policy.levels[:-1] for rule in level.allow)
+            explicit = Rules((f"{BIND}{folder}/binds", *(r for r in configured if is_below(split_path(r)[1], folder))))
+            if not explicit.verdict(bind_privilege(part, read_only=read_only)):
+                parts.append(part)
+    return parts
+
+
+def _resolve_rules(rules: Rules, shared: Collection[str]) -> Rules:
+    """Extends rules to the targets of the administrator's links, such as /var/run and /etc/localtime."""
+    allow = (kind + _follow_trusted_links(path, shared) for kind, path in map(split_path, rules.allow) if path)
+    deny = (kind + os.path.realpath(path) for kind, path in map(split_path, rules.deny) if path)
+    return Rules((*rules.allow, *allow), (*rules.deny, *deny))
+
+
+def _follow_trusted_links(path: str, shared: Collection[str]) -> str:
+    """Resolves the links in a path, except those below the `shared` directories, which containers can write to."""
+    done, names, links = Path("/"), list(Path(path).parts), 0
+    while names:
+        step = Path(normal_path(str(done / names.pop(0))))
+        if links < _MAX_LINKS and not any(is_below(str(done), each) for each in shared) and os.path.islink(step):  # noqa: PTH114 - never raises
+            names[:0] = step.readlink().parts
+            links += 1
+        else:
+            done = step
+    return str(done)
+
+
+def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str, Any]:
+    """Returns the OCI mount for a checked source, and creates the source if the mount asks for that.
+
+    Raises:
+        TaskFailure: the source is missing or cannot be created, or the propagation is not valid.
+    """
+
+    def failure(why: str) -> TaskFailure:
+        return TaskFailure(f"mount at {target}: {why}", types.FAILURE_REASON_MOUNT)
+
+    propagation = mount.bind.propagation or "rprivate"
+    if propagation not in _PROPAGATIONS:  # any other mount option, such as "rw", would take effect
+        raise failure(f"{propagation!r} is not a valid propagation; use rprivate or rslave")
+    if not os.path.lexists(source.path):
+        if not (mount.bind.create_host_path and source.may_write):
+            raise failure(f"{source.path} does not exist on this node; create it, or use a named volume")
+        root = os.open("/", os.O_PATH | os.O_CLOEXEC)
+        try:
+            os.close(open_target(root, source.path, directory=True, no_symlinks=True))
+        except KernelError as error:
+            raise failure(f"cannot create {source.path}: {os.strerror(error.number)}; create it on the node") from error
+        finally:
+            os.close(root)
+    options = ["bind" if mount.bind.non_recursive else "rbind", "ro" if mount.read_only else "rw", NO_SYMLINKS_OPTION]
+    # File systems that the node mounts later would propagate into the container writable.
+    options += [propagation] if source.may_write else ["rprivate"]
+    options += [HIDE_OPTION + folder for folder in source.hidden]
+    return {"destination": target, "type": "bind", "source": source.path, "options": options}
