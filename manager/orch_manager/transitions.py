@@ -8,11 +8,12 @@ from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_proto.node_status import node_problems, node_status
 from orch_proto.objects_pb2 import Node, Task
+from orch_proto.types_pb2 import FAILURE_REASON_MOUNT, FAILURE_REASON_START
 from orch_rpc import logs
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
 
-_log = logs.get("audit")
+_log = logs.get("transitions")
 
 
 def _task_line(old: Task | None, new: Task | None) -> None:
@@ -54,9 +55,11 @@ async def run(store: Store) -> None:
 
 
 def _audit_rejection(store: Store, event: Event) -> None:
-    """Adds a task that its node has just rejected to the audit log."""
+    """Adds a task that its node has just rejected to the audit log. Some checks run as late as the start."""
     old, task = event.old, event.new
-    if isinstance(old, Task) and isinstance(task, Task) and old.status.state != task.status.state == states.REJECTED:
+    if not isinstance(old, Task) or not isinstance(task, Task) or states.has_ended(old) or not states.failed(task):
+        return
+    if task.status.state == states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
         node = store.get(Node, task.node_id)
         caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
         record_refusal("Node/StartTask", caller, f"task {task.id} of service {task.service_name}", task.status.error)
