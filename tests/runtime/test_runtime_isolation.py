@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -291,3 +292,32 @@ def test_groups_by_name(node: RuntimeNode, client: RuntimeClient) -> None:
     assert node.run_to_end(client, node.plan(["id", "-G"], user="web", groups=["other"]))[1] == "1001 2000 3000\n"
     with pytest.raises(StartFailed, match="'nope' is not in the container's /etc/group"):
         client.run(node.plan(["id", "-G"], groups=["nope"]))
+
+
+def test_the_working_directory_cannot_be_a_descriptor(node: RuntimeNode, client: RuntimeClient) -> None:
+    """The folders that the runtime holds open during setup do not lead out of the container."""
+
+    def starts_outside(fd: int) -> bool:
+        is_below_root = ["sh", "-c", f"test {'../' * 20} -ef / && test ! -w kernel/hostname"]
+        plan = node.plan(is_below_root, change=lambda config: config["process"].update(cwd=f"/proc/self/fd/{fd}"))
+        try:
+            return node.run_to_end(client, plan)[0].exit_code != 0
+        except StartFailed:
+            return False
+
+    assert list(filter(starts_outside, range(3, 16))) == []
+
+
+def test_links_to_descriptors_reach_no_host_file(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
+    """Neither the program nor /etc/passwd can be a file of the host."""
+    shutil.copy(node.rootfs / "bin/busybox", tmp_path / "true")
+    (tmp_path / "passwd").write_text("decoy:x:5:5::/:\n")
+    for fd in range(3, 10):
+        outside = f"/proc/self/fd/{fd}{'/..' * 20}{tmp_path}"
+        with pytest.raises(StartFailed):
+            node.run_to_end(client, node.plan([f"{outside}/true"]))
+        layer = tmp_path / str(fd)
+        (layer / "etc").mkdir(parents=True)
+        (layer / "etc/passwd").symlink_to(f"{outside}/passwd")
+        with pytest.raises(StartFailed, match="decoy"):
+            node.run_to_end(client, node.plan(["true"], lower=[str(layer)], user="decoy"))

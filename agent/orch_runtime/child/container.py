@@ -50,6 +50,28 @@ class Prepared:
         self.own_mounts_fd = -1
         self.sysctl_fd = -1
         self.has_netns = False
+        #: The container's state folder on the host; -1 before the plan arrives and while it is hidden.
+        self.directory_fd = -1
+        self._hidden: socket.socket | None = None
+
+    def hide_host_folders(self) -> None:
+        """Close the folders outside of the container: execve would find a program through /proc/self/fd/N.
+
+        The state folder waits in a socket's queue, where no path reaches it, in case a failure must be recorded.
+        """
+        sender, self._hidden = socket.socketpair()
+        with sender:
+            socket.send_fds(sender, [b"."], [self.directory_fd])
+        os.close(self.directory_fd)
+        self.directory_fd = -1
+        if self.sysctl_fd >= 0:
+            os.close(self.sysctl_fd)
+
+    def state_folder(self) -> int:
+        """Return the state folder, or -1. The process must not execute a program afterwards."""
+        if self._hidden is None:
+            return self.directory_fd
+        return next(iter(socket.recv_fds(self._hidden, 1, 1)[1]), -1)
 
 
 def run_container_child(
@@ -62,7 +84,6 @@ def run_container_child(
 ) -> None:
     """Prepare, wait for the plan, become the container. Never returns."""
     exit_code = 126
-    directory_fd = -1
     try:
         channel = prepared.channel
         keep_only(channel.fileno(), prepared.host_mounts_fd)
@@ -76,26 +97,26 @@ def run_container_child(
         prepared.own_mounts_fd, prepared.sysctl_fd = stage.prepare(stages, prepared.base, controllers)
         _tell(channel, PREPARED)
         plan, fds = _receive_plan(channel)
-        directory_fd = fds[0]
+        prepared.directory_fd = fds[0]
         _become_container(prepared, plan, fds)
     except SetupFailed as error:
         exit_code = error.exit_code
-        _report(prepared.channel, directory_fd, error.exit_code, str(error))
+        _report(prepared, error.exit_code, str(error))
     except KernelError as error:
-        _report(prepared.channel, directory_fd, exit_code, str(error))
+        _report(prepared, exit_code, str(error))
     except BaseException as error:
-        _report(prepared.channel, directory_fd, exit_code, f"{type(error).__name__}: {error}")
+        _report(prepared, exit_code, f"{type(error).__name__}: {error}")
     finally:
         os._exit(exit_code)
 
 
-def _report(channel: socket.socket, directory_fd: int, exit_code: int, message: str) -> None:
+def _report(prepared: Prepared, exit_code: int, message: str) -> None:
     document = json.dumps({"exit_code": exit_code, "message": message[:4000]}).encode()
     try:
-        channel.send(FAILED + document)
+        prepared.channel.send(FAILED + document)
     except OSError:
         # The supervisor is gone; the next one finds the reason beside the state file.
-        if directory_fd >= 0:
+        if (directory_fd := prepared.state_folder()) >= 0:
             try:
                 fd = os.open(START_ERROR_FILE, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600, dir_fd=directory_fd)
                 os.write(fd, document)
@@ -183,6 +204,7 @@ def _become_container(prepared: Prepared, plan: Plan, fds: list[int]) -> None:
     execute.set_standard_descriptors([stdin, stdout, stderr], host_uid, host_gid)
     channel = prepared.channel
     _await_start(channel, directory_fd, warnings, master)
+    prepared.hide_host_folders()
     if not plan["init"]:
         os.setsid()
     userns.enter(userns_fd, process.get("userns"), groups)
@@ -197,7 +219,7 @@ def _become_container(prepared: Prepared, plan: Plan, fds: list[int]) -> None:
             _tell(channel, EXECUTING)
             execute.execute(process["args"], env)
         except SetupFailed as error:
-            _report(channel, directory_fd, error.exit_code, str(error))
+            _report(prepared, error.exit_code, str(error))
             os._exit(error.exit_code)
 
     if plan["init"]:

@@ -8,6 +8,8 @@ import os
 import stat
 
 from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
+from orch_runtime.errors import KernelError
+from orch_runtime.kernel import mounts
 from orch_runtime.kernel import process as kernel
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -24,15 +26,25 @@ def environment(entries: list[str], home: str) -> dict[str, str]:
 
 
 def enter_working_directory(path: str, *, make: bool) -> None:
-    """Change into `path`; with `make`, where it is missing it is made first, as Docker does for a container's own."""
+    """Change into `path`; with `make`, create it first if it is missing, as Docker does.
+
+    Links such as /proc/self/fd/N and /proc/PID/root are refused: they can lead to the host (CVE-2024-21626).
+    """
+    root = os.open("/", os.O_PATH)
+    mask = os.umask(0o022)
     try:
-        if make and not os.path.isdir(path):
-            mask = os.umask(0o022)  # folders above it have what the mask leaves
-            os.makedirs(path, 0o755, exist_ok=True)
-            os.umask(mask)
-        os.chdir(path)
+        fd = mounts.open_target(root, path, directory=True) if make else mounts.open_in_root(root, path, os.O_PATH)
+        os.fchdir(fd)
+        os.close(fd)
+    except KernelError as error:
+        is_link = error.number in (errno.ELOOP, errno.EXDEV)
+        why = "a link loops, or may lead outside of the container's root" if is_link else os.strerror(error.number)
+        raise SetupFailed(f"working directory {path}: {why}") from error
     except OSError as error:
         raise SetupFailed(f"working directory {path}: {error.strerror}") from error
+    finally:
+        os.umask(mask)
+        os.close(root)
 
 
 def _is_null(status: os.stat_result) -> bool:

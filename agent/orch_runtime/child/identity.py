@@ -8,6 +8,8 @@ import resource
 import stat
 
 from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import KernelError
+from orch_runtime.kernel import mounts
 from orch_runtime.kernel import process as kernel
 from orch_runtime.kernel.seccomp import load_filter
 
@@ -21,10 +23,13 @@ _CAP_SETGID = 6
 
 def _lines(path: str) -> list[list[str]]:
     """Read a colon-separated file of the container; absent, irregular or oversized ones count as empty."""
+    root = os.open("/", os.O_PATH)
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY)
-    except OSError:
+        fd = mounts.open_in_root(root, path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)  # no links through /proc
+    except KernelError:
         return []
+    finally:
+        os.close(root)
     try:
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode) or status.st_size > _MAX_FILE_BYTES:
