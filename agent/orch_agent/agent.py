@@ -53,6 +53,7 @@ from orch_agent.task.preparation import Preparation
 from orch_agent.task.record import Records
 from orch_agent.volumes import VolumeStore
 from orch_agent.worker.assignments import Holdings
+from orch_agent.worker.disk_limits import enforce_disk_limits
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_network import limits as network_limits
@@ -305,6 +306,7 @@ class Agent:
                 group.create_task(self._build_logins.run())
                 group.create_task(self._collection.run())
                 group.create_task(self.worker.sweep())
+                group.create_task(enforce_disk_limits(self.worker.controllers, self._snapshots))
                 group.create_task(self.worker.stand_in())
         finally:
             if stop_metrics is not None:

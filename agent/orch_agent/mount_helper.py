@@ -11,6 +11,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -36,6 +37,7 @@ _SETS: Final = {name: flag for flag, name, _ in _FLAGS}
 _CLEARS: Final = {name: flag for flag, _, name in _FLAGS}
 #: Options that only fstab knows, and those on device nodes, which never work in a volume.
 _IGNORED: Final = frozenset({"defaults", "auto", "noauto", "nofail", "_netdev", "dev", "nodev"})
+_SYSTEM_PATH: Final = "/usr/sbin:/usr/bin:/sbin:/bin"
 _HINTS: Final = {
     errno.ENODEV: "this node's kernel lacks the file system type; install its module",
     errno.EINVAL: "check driver_opts; dmesg on the node has the details",
@@ -90,6 +92,24 @@ def _mount_image(point: str, layers: Sequence[str]) -> None:
     mounts.mount("overlay", point, "overlay", mounts.MS_RDONLY | mounts.MS_NODEV, data)
 
 
+def _mount_layer(point: str, backing_file: str, size_bytes: int) -> None:
+    path = Path(backing_file)
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    path.unlink(missing_ok=True)
+    with path.open("xb") as file:
+        file.truncate(size_bytes)
+    # No journal: a layer never outlives a reboot. "discard" returns the space of deleted files to the node.
+    # The kernel frees the loop device with the last unmount.
+    for command in (
+        ["mkfs.ext4", "-qF", "-m0", "-b4096", "-I256", "-O^has_journal,^resize_inode", backing_file],
+        ["mount", "-n", "-t", "ext4", "-o", "loop,discard,noinit_itable", backing_file, point],
+    ):
+        result = subprocess.run(command, env={"PATH": _SYSTEM_PATH}, capture_output=True, text=True, check=False)
+        if result.returncode:
+            path.unlink()
+            raise OSError(" ".join(result.stderr.split()))
+
+
 def _populate(point: str, layers: Sequence[str], path: str) -> None:
     if os.statvfs(point).f_flag & os.ST_RDONLY or any(Path(point).iterdir()):
         return
@@ -112,6 +132,7 @@ def _check_subpath(point: str, subpath: str) -> None:
 _OPERATIONS: Final[dict[str, Callable[..., None]]] = {
     "mount": _mount,
     "mount_image": _mount_image,
+    "mount_layer": _mount_layer,
     "populate": _populate,
     "check_subpath": _check_subpath,
     "unmount": mounts.unmount,

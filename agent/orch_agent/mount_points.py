@@ -57,6 +57,14 @@ class MountPoints:
         """
         return await self._acquire(task_id, _IMAGE_PREFIX + image_id, "mount_image", (layers,))
 
+    async def mount_layer(self, task_id: str, backing_file: Path, size_bytes: int) -> Path:
+        """Creates a file system of a fixed size for a task's writable layer and returns its mount point.
+
+        Raises:
+            VolumeError: the node lacks mkfs.ext4, loop devices or the right to use them.
+        """
+        return await self._acquire(task_id, f"layer-{task_id}", "mount_layer", (str(backing_file), size_bytes))
+
     async def populate(self, point: Path, layers: Sequence[str], path: str) -> None:
         """Copies the directory `path` of an image into a mounted volume that is empty and writable.
 

@@ -130,6 +130,13 @@ DISCONNECT_GRACE_MS: Final = _integer(
     _G, "x-orch.disconnect_grace", 0, "ms", "default", "Swarm's: replaced when the node is DOWN"
 )
 SHM_SIZE_BYTES: Final = _integer(_G, "shm_size", 64 * MIB, "bytes", "default", "Docker's")
+STORAGE_SIZE_BYTES: Final = _integer(
+    _G, "storage_opt.size", 10240 * MIB, "bytes", "default", "one task's writable layer (Docker: unlimited)"
+)
+BUILD_STEP_BYTES: Final = _integer(
+    _G, "writable layer of a build step", 32768 * MIB, "bytes", "limit", "enough for GPU toolkits"
+)
+STORAGE_MIN_BYTES: Final = _integer(_G, "smallest storage_opt.size", MIB, "bytes", "limit", "room for a file system")
 PIDS_LIMIT: Final = _integer(
     _G, "resources.limits.pids", 4096, "count", "default", "a fork bomb ends in its own cgroup"
 )
@@ -166,6 +173,10 @@ LOG_DRIVER: Final = _text(_G, "driver", "json-file", "Docker's")
 LOG_MAX_SIZE_BYTES: Final = _integer(
     _G, "max-size", 10 * MIB, "bytes", "default", "rotation is on by default (Docker: off)"
 )
+LOG_TOTAL_BYTES: Final = _integer(
+    _G, "max-size times max-file", 2048 * MIB, "bytes", "limit", "one task's log; max-size is lowered to fit"
+)
+LOG_FILES_LIMIT: Final = _integer(_G, "largest max-file", 1000, "count", "limit", "each rotation renames every file")
 LOG_MAX_FILES: Final = _integer(_G, "max-file", 3, "count", "default", "rotation is on by default")
 LOG_LINE_BYTES: Final = _integer(
     _G, "longest record in a log file", 16 * KIB, "bytes", "limit", "Docker's; `orch logs` joins longer lines again"

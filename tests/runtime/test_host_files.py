@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from orch_agent.images.layer_limit import LayerLimit
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config.defaults import DEFAULT_MASKED_PATHS
 from runtime.oci_bundle import OciRoot
-from runtime.runtime_node import RuntimeNode
+from runtime.runtime_node import RuntimeNode, wait_for
 
 
 def _writable_host_devices(pid: int) -> list[Path]:
@@ -70,3 +71,20 @@ def test_a_copied_file_is_private_and_limited(node: RuntimeNode, client: Runtime
     assert "one\ntwo\n" in output
     assert "No space left" in output
     assert (source.read_text(), source.stat().st_mode) == ("one\n", before)
+
+
+@pytest.mark.parametrize(("path", "counts"), [("/file", True), ("/dev/file", False), ("/volume/file", False)])
+def test_deleted_open_files_count(
+    node: RuntimeNode, client: RuntimeClient, tmp_path: Path, path: str, *, counts: bool
+) -> None:
+    """A deleted file that is still open counts against the disk limit if it is in the writable layer."""
+    script = f"exec 3>{path}; busybox rm {path}; head -c 2000000 /dev/urandom >&3; echo written; sleep 60"
+    mount = {"destination": "/volume", "type": "bind", "source": str(tmp_path), "options": ["bind"]}
+    plan = node.plan(["sh", "-c", script], change=lambda config: config["mounts"].append(mount))
+    client.run(plan)
+    try:
+        wait_for(lambda: "written" in node.output(plan["id"]), "the file")
+        limit = LayerLimit(plan["rootfs"]["upper"], client.state(plan["id"]).pid, 1 << 20)
+        assert bool(limit.violation()) == counts
+    finally:
+        client.delete(plan["id"], force=True)

@@ -106,6 +106,13 @@ def test_a_command_that_takes_too_long_is_stopped(store: ImageStore, runtime_soc
         assert client.list() == []
 
 
+def test_a_command_that_writes_too_much_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
+    """A step cannot fill the node's disk."""
+    builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=90, layer_bytes=1 << 20))
+    with pytest.raises(BuildError, match="exceeds its limit of 1 MiB"):
+        builder.build_folder(context("RUN head -c 30000000 /dev/urandom > /big; sleep 1000\n"))
+
+
 def test_a_layer_holds_what_the_command_changed_and_nothing_else(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:

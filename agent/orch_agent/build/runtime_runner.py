@@ -17,8 +17,10 @@ from pathlib import Path
 from orch_agent.build import step_containers
 from orch_agent.build.errors import BuildError
 from orch_agent.build.runner import Output, RunSettings, StepCommand, StepMount
+from orch_agent.images.layer_limit import LayerLimit
 from orch_agent.images.merged import MergedTree, PathProblem
 from orch_agent.unconfined import unconfine
+from orch_proto import defaults
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_MOUNTS, compile_config, default_config
@@ -42,10 +44,13 @@ _STOP_POLL_S = 0.25
 class RuntimeStepRunner:
     """Runs steps by the runtime that listens on a socket; several builds may share one."""
 
-    def __init__(self, socket_path: str, *, timeout_s: float = RUN_TIMEOUT_S) -> None:
-        """Use the runtime at `socket_path`; a command may take `timeout_s`."""
+    def __init__(
+        self, socket_path: str, *, timeout_s: float = RUN_TIMEOUT_S, layer_bytes: int = defaults.BUILD_STEP_BYTES
+    ) -> None:
+        """Use the runtime at `socket_path`; a command may take `timeout_s` and write `layer_bytes`."""
         self._socket_path = socket_path
         self._timeout_s = timeout_s
+        self._layer_bytes = layer_bytes
 
     def run(self, command: StepCommand, output: Output) -> int:
         """Run to the end and return the exit code (128 + n for a signal).
@@ -59,10 +64,12 @@ class RuntimeStepRunner:
         try:
             with RuntimeClient(self._socket_path) as client, open(os.devnull, "rb") as null:  # noqa: PTH123 - no path
                 try:
-                    client.run(_plan(command, container_id), descriptors=(null.fileno(), write_fd, write_fd))
+                    started = client.run(_plan(command, container_id), descriptors=(null.fileno(), write_fd, write_fd))
                 finally:
                     os.close(write_fd)
-            ended = self._follow(read_fd, output, deadline, command.stop) and self._exit(container_id, deadline)
+            limit = LayerLimit(command.upper_dir, started.pid, self._layer_bytes)
+            is_drained = self._follow(read_fd, output, deadline, command.stop, limit)
+            ended = is_drained and self._exit(container_id, deadline, limit)
             if command.stop is not None and command.stop.is_set():
                 raise BuildError("the command was ended, as another step of the build had failed")
             if not ended:
@@ -76,7 +83,9 @@ class RuntimeStepRunner:
             _remove_mount_targets(command)
 
     @staticmethod
-    def _follow(descriptor: int, output: Output, deadline: float, stop: threading.Event | None) -> bool:
+    def _follow(
+        descriptor: int, output: Output, deadline: float, stop: threading.Event | None, limit: LayerLimit
+    ) -> bool:
         """Pass on lines until every process has closed its end; False if that is not in time, or `stop` is set."""
         pending = b""
         readable = select.poll()  # select() itself knows no descriptor above 1023
@@ -85,6 +94,7 @@ class RuntimeStepRunner:
             left_s = deadline - time.monotonic()
             if left_s <= 0 or (stop is not None and stop.is_set()):
                 return False
+            _check_space(limit)
             if not readable.poll(min(left_s, _STOP_POLL_S) * 1000):
                 continue
             data = os.read(descriptor, 65536)
@@ -101,7 +111,7 @@ class RuntimeStepRunner:
             if not data:
                 return True
 
-    def _exit(self, container_id: str, deadline: float) -> ContainerState | None:
+    def _exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:
         """Wait for the exit; a command may have closed its output long before. None if it is not in time."""
         wait_s, most_s = _POLL_S
         unavailable_since: float | None = None
@@ -118,6 +128,7 @@ class RuntimeStepRunner:
             else:
                 if state.status == STATUS_EXITED:
                     return state
+            _check_space(limit)
             time.sleep(wait_s)
             wait_s = min(wait_s * 2, most_s)
         return None
@@ -126,6 +137,11 @@ class RuntimeStepRunner:
         # If the runtime is away or never had it, there is nothing to forget; the node finds what is left.
         with contextlib.suppress(RuntimeFailure), RuntimeClient(self._socket_path) as client:
             client.delete(container_id, force=True)
+
+
+def _check_space(limit: LayerLimit) -> None:
+    if violation := limit.violation():
+        raise BuildError(f"the command was stopped: {violation}; split it into several steps")
 
 
 def _capabilities(command: StepCommand) -> tuple[str, ...]:

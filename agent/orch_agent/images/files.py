@@ -5,6 +5,7 @@ import ctypes
 import fcntl
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,8 +66,13 @@ def locked_if_free(path: Path) -> Iterator[bool]:
 def remove_tree(path: Path) -> None:
     """Remove a file or a tree; links are removed, never followed, and a missing path is no error."""
     while path.is_dir() and not path.is_symlink():
-        with contextlib.suppress(FileNotFoundError):  # somebody removes it as well: go on with what is left
+        try:
             shutil.rmtree(path)
+        except FileNotFoundError:  # somebody removes it as well: go on with what is left
+            continue
+        except RecursionError:  # a container can nest directories without limit
+            if subprocess.run(["/bin/rm", "-rf", "--", path], capture_output=True, check=False).returncode:
+                raise OSError(f"cannot remove the deeply nested directory {path}; remove it by hand") from None
     path.unlink(missing_ok=True)
 
 

@@ -32,19 +32,29 @@ class Snapshots:
         self._worker = threading.Thread(target=self._empty_trash, name="snapshot-trash", daemon=True)
         self._worker.start()
 
-    def prepare(self, task_id: str) -> tuple[str, str]:
+    def prepare(self, task_id: str, mount_point: Path | None = None) -> tuple[str, str]:
         """The task's upper and work folders for an overlay, made if missing; asking again gives the same.
+
+        They are made below `mount_point` if the task has a file system of its own.
 
         Raises:
             ValueError: the id could not be a folder's name.
         """
-        folder = self._folder(task_id)
+        folder = mount_point or self._folder(task_id)
         folder.mkdir(exist_ok=True, mode=0o700)
         upper, work = folder / "upper", folder / "work"
         upper.mkdir(exist_ok=True)
         upper.chmod(0o755)  # the task's root folder, whatever the umask
         work.mkdir(exist_ok=True, mode=0o700)
         return str(upper), str(work)
+
+    def upper(self, task_id: str) -> Path:
+        """Returns the upper folder of a task. It does not exist if the task has a file system of its own."""
+        return self._folder(task_id) / "upper"
+
+    def backing_file(self, task_id: str) -> Path:
+        """Returns the path for a task's own file system, which is removed with the task."""
+        return self._folder(task_id) / "layer.ext4"
 
     def remove(self, task_id: str) -> None:
         """Remove a task's writable layer; a task without one is no error. Nothing may be mounted from it."""

@@ -94,6 +94,7 @@ class TaskController:
         self.departure = Departure()
         self._paused = found is not None and found.paused
         self._oom_count = 0
+        self._kill_reason: TaskFailure | None = None
         self._unpublished = ""
         self._is_written = True
         self._around = around
@@ -143,6 +144,11 @@ class TaskController:
         gone.desired_state = types.TASK_STATE_REMOVE
         self.departure.let_go(at_once=True)
         self.update(gone)
+
+    async def kill(self, reason: TaskFailure) -> None:
+        """Kills the container without a grace period; the task fails with `reason`."""
+        self._kill_reason = reason
+        await send_signal(self._around.runtime, self.task.id, signal.SIGKILL)
 
     def forget_needs(self) -> None:
         """Drops the secrets of an ended task. Until a leader knows of the end, a local replacement needs them."""
@@ -478,6 +484,8 @@ class TaskController:
 
     def _ended_by_itself(self, end: ContainerExit) -> None:
         self._note_exit(end)
+        if self._kill_reason is not None and end.code != 0:
+            raise self._kill_reason
         self._end(types.TASK_STATE_COMPLETE, completion_message(end))
 
     def _note_exit(self, end: ContainerExit) -> None:

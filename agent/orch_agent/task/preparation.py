@@ -108,9 +108,11 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
     try:
         max_size_bytes = parse_size(size) if size else defaults.LOG_MAX_SIZE_BYTES
         max_files = int(count) if count else defaults.LOG_MAX_FILES
-    except ValueError as error:
+    except (ValueError, OverflowError) as error:
         raise TaskFailure(f"log options: {error}", types.FAILURE_REASON_START) from error
-    return LogOptions(path=str(path), max_bytes=max_size_bytes, max_files=max(max_files, 1))
+    max_files = min(max(max_files, 1), defaults.LOG_FILES_LIMIT)
+    max_size_bytes = min(max_size_bytes, defaults.LOG_TOTAL_BYTES // max_files)
+    return LogOptions(path=str(path), max_bytes=max_size_bytes, max_files=max_files)
 
 
 def parse_size(text: str) -> int:
@@ -195,7 +197,7 @@ class Preparation:
         attaching = asyncio.get_running_loop().create_task(self._attach(task, needs))
         try:
             await self._bring_image(task)
-            mounted = await self._mount_images(task) | await self._mount_volumes(task)
+            mounted = await self._mount_images(task) | await self._mount_volumes(task) | await self._mount_layer(task)
             made = await asyncio.to_thread(self._prepare_files, task, needs, mounted)
             netns_path = await attaching
         except BaseException:
@@ -221,7 +223,7 @@ class Preparation:
     async def release(self, task: objects.Task) -> None:
         """Removes the task's secret files, root file system and anonymous volumes; its log and record stay."""
         await asyncio.to_thread(self._release_files, task)
-        if task.spec.container.mounts:
+        if task.spec.container.mounts or task.spec.container.storage_size_bytes:
             await self._mount_points.release(lambda task_id: task_id == task.id)
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
@@ -303,6 +305,16 @@ class Preparation:
         _, layers = await asyncio.to_thread(self._use_image, task)
         return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points)
 
+    async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
+        """Mounts a file system of `storage_opt.size` for the target "/". Without one, the layer is monitored."""
+        if size_bytes := task.spec.container.storage_size_bytes:
+            backing_file = self._snapshots.backing_file(task.id)
+            try:
+                return {"/": await self._mount_points.mount_layer(task.id, backing_file, size_bytes)}
+            except VolumeError as error:
+                log.warning("task.no_hard_disk_limit", task=task.id, why=str(error), instead="the layer is monitored")
+        return {}
+
     # ---- in a thread -------------------------------------------------------------------------------
 
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
@@ -335,7 +347,7 @@ class Preparation:
         made = mounts.make_mounts(
             task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources
         )
-        upper, work = self._snapshots.prepare(task.id)
+        upper, work = self._snapshots.prepare(task.id, mounted.get("/"))
         write_init_files(upper, lower)
         if shift := userns.id_shift(task, self._policies):
             userns.shift_files((bind.source for bind in binds), shift)

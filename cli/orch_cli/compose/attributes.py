@@ -424,7 +424,7 @@ SERVICE: Final[Table] = {
     "stdin_open": yes(note="`orch attach` writes to it; without it tasks read from /dev/null"),
     "stop_grace_period": yes(note="default 10s"),
     "stop_signal": yes(),
-    "storage_opt": warn("there is no quota per container"),
+    "storage_opt": yes(Shape.PAIRS, "`size` [limits the writable layer](runtime.md#disk-limits); others: a warning"),
     "sysctls": yes(LABELS, "the namespaced ones: net.*, kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.*"),
     "tmpfs": yes(WORDS, "with size, mode, uid, gid, noexec, …"),
     "tty": yes(note="a terminal of the task's own; `orch attach` shows it, and with stdin_open types on it"),

@@ -26,7 +26,7 @@ from orch_cli.compose.short_forms import (
     split_extra_host,
 )
 from orch_cli.compose.view import View
-from orch_proto import placeholders
+from orch_proto import defaults, placeholders
 from orch_proto.decimals import is_decimal
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HealthConfig, HostEntry, Privileges, Ulimit
@@ -134,6 +134,7 @@ def read_container(service: View, image: str, project: Project) -> ContainerSpec
         spec.oom_score_adj = score
     if (shm_bytes := service.size_bytes("shm_size")) is not None:
         spec.shm_size_bytes = shm_bytes
+    spec.storage_size_bytes = _storage_size_bytes(service)
     if (health := read_healthcheck(service.view("healthcheck"))) is not None:
         spec.healthcheck.CopyFrom(health)
     spec.namespaces.network = predefined_network(service, project)
@@ -441,9 +442,22 @@ def read_log_options(view: View) -> tuple[str, Mapping[str, str]] | None:
             if size is not None:
                 options[name] = str(size)
         elif name == "max-file":
-            count = table.integer(name, 1, 1000)
+            count = table.integer(name, 1, defaults.LOG_FILES_LIMIT)
             if count is not None:
                 options[name] = str(count)
         else:
             table.warn(name, "has no effect", f"{value[:30]!r} is ignored, known are max-size and max-file")
+    file_bytes = int(options.get("max-size", defaults.LOG_MAX_SIZE_BYTES))
+    if file_bytes * int(options.get("max-file", defaults.LOG_MAX_FILES)) > defaults.LOG_TOTAL_BYTES:
+        limit = f"{defaults.LOG_TOTAL_BYTES // defaults.MIB} MiB"
+        view.warn("options", f"max-size times max-file exceeds the limit of {limit}", "max-size is lowered to fit")
     return driver, options
+
+
+def _storage_size_bytes(service: View) -> int:
+    """Returns ``storage_opt.size``, or 0 for the default."""
+    table = service.view("storage_opt")
+    for name in service.label_pairs("storage_opt"):
+        if name != "size":
+            table.warn(name, "has no effect", "only size is supported")
+    return table.size_bytes("size", defaults.STORAGE_MIN_BYTES) or 0

@@ -238,6 +238,8 @@ def _container(container: ContainerSpec) -> Problems:
     ):
         if value < 0:
             yield f"{label} cannot be negative"
+    if 0 != container.storage_size_bytes < defaults.STORAGE_MIN_BYTES:
+        yield f"storage_opt.size must be at least {defaults.STORAGE_MIN_BYTES} bytes"
 
 
 def _health(health: HealthConfig) -> Problems:

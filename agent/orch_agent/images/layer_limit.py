@@ -1,0 +1,118 @@
+"""Detects that a running container's writable layer has outgrown its limit, on any file system.
+
+The container controls the measured tree and changes it meanwhile, so the walk uses descriptors and follows no link.
+"""
+
+import contextlib
+import itertools
+import os
+import stat
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+CHECK_INTERVAL_S = 1.0
+"""How often callers should check. Most checks cost one statvfs(2)."""
+DEPTH_MAX = 256
+"""Directories that are nested deeper count as a violation, because each level holds a descriptor."""
+_MEASURE_INTERVAL_S = 60.0
+_BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
+_ENTRY_BYTES = 4096  # the least that a file counts, so that empty files cannot use unlimited inodes
+
+
+class _TooDeepError(Exception):
+    """The tree is deeper than `DEPTH_MAX`."""
+
+
+class LayerLimit:
+    """Watches the overlay upper directory `upper` of the container whose first process is `pid`."""
+
+    def __init__(self, upper: str, pid: int, limit_bytes: int) -> None:
+        """Start watching; the first check measures the layer."""
+        self._upper = upper
+        self._pid = pid
+        self._limit_bytes = limit_bytes
+        self._room_bytes = 0
+        self._free_bytes = 0
+        self._measure_at_s = 0.0
+
+    def violation(self) -> str:
+        """Returns how the layer breaks its limit, or "" if it does not. Blocking.
+
+        The layer is measured when the whole file system has grown by the layer's remaining room. It is also measured
+        once a minute, because deletions elsewhere can hide growth.
+        """
+        try:
+            disk = os.statvfs(self._upper)
+        except OSError:  # the container has ended
+            return ""
+        free_bytes = disk.f_bfree * disk.f_frsize + disk.f_ffree * _ENTRY_BYTES
+        self._room_bytes -= max(self._free_bytes - free_bytes, 0)
+        self._free_bytes = free_bytes
+        if self._room_bytes >= 0 and time.monotonic() < self._measure_at_s:
+            return ""
+        try:
+            self._room_bytes = self._measure_room()
+        except _TooDeepError:
+            return f"the writable layer has directories nested more than {DEPTH_MAX} levels deep"
+        self._measure_at_s = time.monotonic() + _MEASURE_INTERVAL_S
+        if self._room_bytes >= 0:
+            return ""
+        return f"the writable layer exceeds its limit of {self._limit_bytes / (1 << 20):g} MiB"
+
+    def _measure_room(self) -> int:
+        room_bytes = self._limit_bytes
+        seen: set[tuple[int, int]] = set()
+        for status in itertools.chain(_walk(self._upper, None, 0), _deleted_files(self._pid, self._upper)):
+            if status.st_nlink != 1:
+                if (status.st_dev, status.st_ino) in seen:
+                    continue
+                seen.add((status.st_dev, status.st_ino))
+            room_bytes -= max(status.st_blocks * _BLOCK_BYTES, _ENTRY_BYTES)
+            if room_bytes < 0:
+                break
+        return room_bytes
+
+
+def _walk(name: str, parent_fd: int | None, depth: int) -> Iterator[os.stat_result]:
+    if depth > DEPTH_MAX:
+        raise _TooDeepError
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # removed or replaced meanwhile
+        fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
+        stack.callback(os.close, fd)
+        for entry in stack.enter_context(os.scandir(fd)):
+            try:
+                status = entry.stat(follow_symlinks=False)
+            except OSError:
+                continue
+            yield status
+            if stat.S_ISDIR(status.st_mode):
+                yield from _walk(entry.name, fd, depth + 1)
+
+
+def _deleted_files(pid: int, upper: str) -> Iterator[os.stat_result]:
+    """Yields the deleted files of the layer that the container's processes keep open or mapped."""
+    for link in _file_links(pid):
+        with contextlib.suppress(OSError):
+            if not str(link.readlink()).endswith(" (deleted)"):
+                continue
+            status = link.stat()
+            # An overlay reports the size of its upper file system but, unlike a volume, another device number.
+            same_disk = os.statvfs(link).f_blocks == os.statvfs(upper).f_blocks
+            if same_disk and status.st_nlink == 0 and status.st_dev != Path(upper).stat().st_dev:
+                yield status
+
+
+def _file_links(pid: int) -> Iterator[Path]:
+    # The container's own procfs lists just its processes, which saves a scan of all processes of the node.
+    for process in _entries(Path(f"/proc/{pid}/root/proc")):
+        if process.name.isdigit():
+            yield from _entries(process / "fd")
+            yield from _entries(process / "map_files")
+
+
+def _entries(folder: Path) -> list[Path]:
+    try:
+        return [] if folder.is_symlink() else list(folder.iterdir())
+    except OSError:  # the process has ended
+        return []

@@ -1,0 +1,35 @@
+"""Kills tasks whose writable layer has outgrown its limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from orch_agent.errors import TaskFailure
+from orch_agent.images.layer_limit import CHECK_INTERVAL_S, LayerLimit
+from orch_agent.images.snapshots import Snapshots
+from orch_agent.task.controller import TaskController
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+
+
+async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
+    """Checks the running containers among `controllers`, a live view by task id, until cancelled."""
+    limits: dict[TaskController, LayerLimit] = {}
+    while True:
+        await asyncio.sleep(CHECK_INTERVAL_S)
+        running = [each for each in controllers.values() if each.status.container.pid and not each.is_over]
+        limits = {each: limits.get(each) or _limit_of(each, snapshots) for each in running}
+        for controller, violation in (await asyncio.to_thread(_violations, limits)).items():
+            message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
+            await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))
+
+
+def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit:
+    task = controller.task
+    limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
+    return LayerLimit(str(snapshots.upper(task.id)), controller.status.container.pid, limit_bytes)
+
+
+def _violations(limits: Mapping[TaskController, LayerLimit]) -> dict[TaskController, str]:
+    return {controller: violation for controller, limit in limits.items() if (violation := limit.violation())}

@@ -1,0 +1,17 @@
+"""A node bounds the log of a task, whatever its service asks for."""
+
+from pathlib import Path
+
+from orch_agent.task.preparation import log_options
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Task
+
+
+def test_log_options_are_capped() -> None:
+    """Neither the total size nor the number of files can exceed its limit."""
+    task = Task()
+    task.spec.log_driver.options.update({"max-size": "900g", "max-file": "1000000000"})
+    options = log_options(task, Path("log"))
+    assert options is not None
+    assert options.max_files == defaults.LOG_FILES_LIMIT
+    assert 0 < options.max_bytes * options.max_files <= defaults.LOG_TOTAL_BYTES
