@@ -219,6 +219,8 @@ class Agent:
             workers,
             images=self._images.root,
             runtime_socket=places.runtime_root / "runtime.sock",
+            network_socket=places.network_root / "network.sock",
+            host_gateway=membership.host,
             socket=places.manager_socket.with_name(SOCKET_NAME),
             logins_socket=logins_socket,
             policies=places.policies,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET
 from typing import TYPE_CHECKING
@@ -40,6 +40,8 @@ class BuildServer:
         workers: do the work.
         images: folder of the image store.
         runtime_socket: for the steps of a build.
+        network_socket: for the network of a build.
+        host_gateway: the address at which steps reach this node.
         socket: where clients of this host ask.
         logins_socket: where builds ask for the cluster's logins.
         policies: what the node allows containers beyond their walls.
@@ -51,6 +53,8 @@ class BuildServer:
         *,
         images: Path,
         runtime_socket: Path,
+        network_socket: Path,
+        host_gateway: str,
         socket: Path,
         logins_socket: Path,
         policies: Collection[str],
@@ -59,8 +63,11 @@ class BuildServer:
         self._order = {
             "images": str(images),
             "runtime_socket": str(runtime_socket),
+            "network_socket": str(network_socket),
+            "host_gateway": host_gateway,
             "logins_socket": str(logins_socket),
             "allows_privileged": "yes" if privileges.PRIVILEGED in policies else "",
+            "allows_host_network": "yes" if {privileges.PRIVILEGED, privileges.HOST_NETWORK} & {*policies} else "",
         }
         self._socket = socket
 
@@ -84,9 +91,9 @@ class BuildServer:
         except OSError as error:
             log.warning("build.refused", why=str(error))  # the client sees its connection end
 
-    async def serve(self, stream: _Stream) -> None:
+    async def serve(self, stream: _Stream, scope: Mapping[str, str]) -> None:
         """Passes the bytes of a build's conversation between a relay and the process that builds."""
-        async with self._workers.worker(self._order) as worker:
+        async with self._workers.worker({**self._order, **scope}) as worker:
 
             async def pass_on() -> None:
                 while isinstance(message := await stream.read(), dispatcher.RelayDown):

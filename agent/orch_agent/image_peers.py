@@ -136,7 +136,8 @@ class ImagePeers:
                 transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
                 wish: dict[str, object] = {
                     "work": "accept",
-                    "reference": reference,
+                    # A service can pair any name with any id, so the name needs the manager's confirmation.
+                    "reference": reference if source.tagged_at_unix_ms or "@" in image_id else "",
                     "image_id": image_id,
                     "tagged_at_unix_ms": source.tagged_at_unix_ms,
                     "root": str(self._images.root),

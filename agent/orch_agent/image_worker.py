@@ -29,17 +29,19 @@ from typing import Any, NoReturn
 
 from orch_agent.build import service as build_service
 from orch_agent.build.errors import BuildError
-from orch_agent.images.errors import ImageError, ImageNotFound, InvalidReference
+from orch_agent.build_network import RoutedBuildNetwork
+from orch_agent.images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
 from orch_agent.images.model import ImageInfo
 from orch_agent.images.registry.errors import NotInRegistry
 from orch_agent.images.registry.meter import OnTransfer
-from orch_agent.images.registry.pull import pull
+from orch_agent.images.registry.pull import name_to_pull, pull
 from orch_agent.images.registry.push import push
 from orch_agent.images.saving import Saving
 from orch_agent.images.store import ImageStore
 from orch_agent.registry_logins import read_wish
 from orch_proto import build_session as protocol
 from orch_proto.build_session import Session, SessionBroken
+from orch_proto.image_scope import ImageScope
 
 MAX_AT_ONCE = 64
 """Works at once; more are refused."""
@@ -64,8 +66,18 @@ def end_now() -> None:
     os._exit(137)
 
 
+def _is_refusal(error: BaseException | None) -> bool:
+    return error is not None and (isinstance(error, NotPermitted) or _is_refusal(error.__cause__))
+
+
+def _scope_of(request: dict[str, Any]) -> ImageScope:
+    return ImageScope(request.get("stack_prefix", ""), tuple(request.get("reserved_images", "").split()))
+
+
 def _code_of(error: Exception) -> str:
     match error:
+        case _ if _is_refusal(error):
+            return "PERMISSION_DENIED"
         case ImageNotFound() | NotInRegistry():
             return "NOT_FOUND"
         case InvalidReference():
@@ -107,13 +119,13 @@ def _end_with(connection: socket.socket) -> None:
 
 
 def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[ImageInfo]:
-    store = ImageStore(Path(wish["root"]))
+    store = ImageStore(Path(wish["root"]), scope=_scope_of(wish))
     match wish["work"]:
         case "pull":
             return [
                 pull(
                     store,
-                    wish["reference"],
+                    name_to_pull(store, wish["reference"], read_wish(wish["login"])),
                     progress,
                     platform=wish.get("platform", ""),
                     on_transfer=on_transfer,
@@ -207,6 +219,9 @@ def _child(order: dict[str, str], connection: socket.socket, *, is_crowded: bool
                 Path(order["runtime_socket"]),
                 allows_privileged=order["allows_privileged"] == "yes",
                 logins_socket=Path(order["logins_socket"]),
+                allows_host_network=order["allows_host_network"] == "yes",
+                network=RoutedBuildNetwork(order["network_socket"], order["host_gateway"]),
+                scope=_scope_of(order),
             )
             build(connection, place, is_crowded=is_crowded)
         else:

@@ -20,6 +20,7 @@ from orch_agent.assigned_network import (
     services_on_networks,
     spans_nodes,
 )
+from orch_agent.build import step_containers
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host_ports import addresses_at
 from orch_agent.packets import JsonObject, PacketLink
@@ -125,10 +126,11 @@ class NetworkSync:
         await self._set_ports([protocol.to_json(self._as_told(port)) for port in told])
         # Of an ended task the leader may have given the address to another one.
         not_ended = {task_id for task_id, task in held.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE}
-        for task_id in set(present.get("tasks", ())) - set(self._alive()) - not_ended:
+        alive = {*self._alive(), *filter(step_containers.is_in_use, present.get("networks", ()))}
+        for task_id in set(present.get("tasks", ())) - alive - not_ended:
             await self._tell(protocol.OP_DETACH, task_id=task_id)
-        # The doctor's temporary network has the id of its task.
-        for network_id in set(present.get("networks", ())) - self._held.networks.keys() - set(self._alive()):
+        # The temporary network of the doctor or of a build has the id of its task.
+        for network_id in set(present.get("networks", ())) - self._held.networks.keys() - {*alive, *self._alive()}:
             await self._tell(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     async def _tell_keys(self) -> None:

@@ -117,11 +117,12 @@ class RelayServer:
             stream.cancel()
 
     async def _serve_call(self, call: calls.RelayCall, stream: _Stream) -> None:
+        scope = {"stack_prefix": call.stack_prefix, "reserved_images": " ".join(call.reserved_images)}
         match call.WhichOneof("call"):
             case "logs":
                 await self._serve_logs(call.logs, stream)
             case "image_load":
-                await self._serve_image_work(stream, {"work": "load"})
+                await self._serve_image_work(stream, {"work": "load", **scope})
             case "image_pull" | "image_push" as kind:
                 wish: dict[str, object] = {
                     "work": kind.removeprefix("image_"),
@@ -129,7 +130,7 @@ class RelayServer:
                     "login": as_wish(getattr(call, kind).login),
                     "platform": call.image_pull.platform,
                 }
-                await self._serve_image_work(stream, wish)
+                await self._serve_image_work(stream, {**wish, **scope})
             case "image_save":
                 await self._serve_image_save(call.image_save, stream)
             case "image_fetch":
@@ -150,9 +151,9 @@ class RelayServer:
                     "changes": changes,
                     "platform": call.image_import.platform,
                 }
-                await self._serve_image_work(stream, wish)
+                await self._serve_image_work(stream, {**wish, **scope})
             case "image_build":
-                await self._builds.serve(stream)
+                await self._builds.serve(stream, scope)
             case kind if kind in KINDS:
                 await self._containers.serve(call, stream)
             case kind:

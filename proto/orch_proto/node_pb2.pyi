@@ -133,6 +133,7 @@ class ImageSummary(_message.Message):
     NODE_HOSTNAME_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     TAGGED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"sha256:…" of the image's configuration."""
     created_at_unix_ms: _builtins.int
@@ -143,6 +144,8 @@ class ImageSummary(_message.Message):
     node_hostname: _builtins.str
     tagged_at_unix_ms: _builtins.int
     """Only in an ImageInspectResult: when the requested tag was last assigned to this image. 0 if unknown."""
+    unconfirmed: _builtins.bool
+    """Only in an ImageInspectResult, set by the manager: the node is not trusted to say what the requested name means."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"web:1"; empty for an untagged image."""
@@ -164,10 +167,11 @@ class ImageSummary(_message.Message):
         node_hostname: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         tagged_at_unix_ms: _builtins.int = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "id", b"id", "labels", b"labels", "node_hostname", b"node_hostname", "node_id", b"node_id", "platform", b"platform", "references", b"references", "size_bytes", b"size_bytes", "tagged_at_unix_ms", b"tagged_at_unix_ms", "unique_bytes", b"unique_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "id", b"id", "labels", b"labels", "node_hostname", b"node_hostname", "node_id", b"node_id", "platform", b"platform", "references", b"references", "size_bytes", b"size_bytes", "tagged_at_unix_ms", b"tagged_at_unix_ms", "unconfirmed", b"unconfirmed", "unique_bytes", b"unique_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1692,6 +1696,8 @@ Global___AttachedStreams: _TypeAlias = AttachedStreams  # noqa: Y015
 class RelayCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    RESERVED_IMAGES_FIELD_NUMBER: _builtins.int
     COPY_OUT_FIELD_NUMBER: _builtins.int
     COPY_IN_FIELD_NUMBER: _builtins.int
     PROCESSES_FIELD_NUMBER: _builtins.int
@@ -1708,6 +1714,10 @@ class RelayCall(_message.Message):
     IMAGE_FETCH_FIELD_NUMBER: _builtins.int
     REGISTRY_CHECK_FIELD_NUMBER: _builtins.int
     IMAGE_PRUNE_FIELD_NUMBER: _builtins.int
+    stack_prefix: _builtins.str
+    """Set by the manager for the image calls of a limited user (orch_proto/image_scope.py)."""
+    @_builtins.property
+    def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def copy_out(self) -> Global___CopyOutCall: ...
     @_builtins.property
@@ -1743,6 +1753,8 @@ class RelayCall(_message.Message):
     def __init__(
         self,
         *,
+        stack_prefix: _builtins.str = ...,
+        reserved_images: _abc.Iterable[_builtins.str] | None = ...,
         copy_out: Global___CopyOutCall | None = ...,
         copy_in: Global___CopyInCall | None = ...,
         processes: Global___ProcessesCall | None = ...,
@@ -1762,7 +1774,7 @@ class RelayCall(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "logs", b"logs", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "logs", b"logs", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "logs", b"logs", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015

@@ -604,6 +604,7 @@ class Node(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     VOLUME_CLAIMS_FIELD_NUMBER: _builtins.int
+    IMAGE_SOURCES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     """Role in force; follows spec.desired_role."""
@@ -623,6 +624,10 @@ class Node(_message.Message):
     def volume_claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeClaim]:
         """The named local volumes whose data is on this node."""
 
+    @_builtins.property
+    def image_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The image names that users let this worker assign: repositories, and stack prefixes followed by "*"."""
+
     def __init__(
         self,
         *,
@@ -635,10 +640,11 @@ class Node(_message.Message):
         certificate: Global___NodeCertificate | None = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
         volume_claims: _abc.Iterable[Global___VolumeClaim] | None = ...,
+        image_sources: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "id", b"id", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "volume_claims", b"volume_claims"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "volume_claims", b"volume_claims"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -113,6 +113,7 @@ class Builder:
             BuildError: something else stands in the way, e.g. an image that is not on this node.
         """
         names = tuple(reference.parse(name) for name in (*((tag,) if tag else ()), *tags))
+        self._store.permitted(names)
         if problem := stages.platform_problem(platform):
             raise BuildError(f"--platform: {problem}")
         run = run or RunSettings()

@@ -109,7 +109,8 @@ def _cloned(job: Job, item: Instruction, word: str) -> Source:
         if job.agents.has(DEFAULT_AGENT):
             listening = job.agents.listening(DEFAULT_AGENT, job.secrets.folder, uid=0, gid=0, mode=0o600)
             agent = held.enter_context(listening)
-        folder = git_source.fetch(source, job.scratch, keep_git=bool(item.flags.get("keep-git-dir")), agent=agent)
+        keep_git = bool(item.flags.get("keep-git-dir"))
+        folder = job.run.download(lambda: git_source.fetch(source, job.scratch, keep_git=keep_git, agent=agent))
     tree = MergedTree((str(folder),))
     node = tree.lookup(f"/{source.folder}")
     if node is None or not node.is_directory:
@@ -128,7 +129,7 @@ def _fetched(job: Job, item: Instruction, url: str, destination: str) -> tuple[S
         raise job.plan.dockerfile.error(
             item.line, f"ADD {url}: the address names no file; write the file's name into the destination"
         )
-    path, digest = fetching.fetch(url, job.scratch, checksum=checksum)
+    path, digest = job.run.download(lambda: fetching.fetch(url, job.scratch, checksum=checksum))
     return replace(_alone(path, name or path.name), unpack=bool(item.flags.get("unpack"))), digest
 
 

@@ -18,7 +18,9 @@ _SETTINGS = {
     "GIT_CONFIG_NOSYSTEM": "1",
     "GIT_CONFIG_GLOBAL": os.devnull,
     "GIT_TERMINAL_PROMPT": "0",
-    "GIT_SSH_COMMAND": f"ssh -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile={os.devnull} -o BatchMode=yes",
+    # ssh ignores HOME, so it would find root's settings and keys.
+    "GIT_SSH_COMMAND": f"ssh -F {os.devnull} -o IdentityFile=none "
+    f"-o StrictHostKeyChecking=accept-new -o UserKnownHostsFile={os.devnull} -o BatchMode=yes",
 }
 
 

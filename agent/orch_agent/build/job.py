@@ -28,8 +28,8 @@ from orch_agent.images.selection import select
 from orch_agent.images.steps import Step
 from orch_agent.images.store import ImageStore
 
-FetchImage = Callable[[str, str], None]
-"""Brings an image to this node by its name and platform, or raises ImageError."""
+FetchImage = Callable[[str, str], str | None]
+"""Brings an image to this node by its name and platform, or raises ImageError. May return another local name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Job:
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
     """When each step is noted as used in the cache: see there."""
     _fetching: threading.Lock = field(default_factory=threading.Lock)
-    _pulled: set[tuple[str, str]] = field(default_factory=set)
+    _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def expanded(self, state: StageState, item: Instruction, word: str) -> str:
         """A word with its variables replaced.
@@ -122,15 +122,15 @@ class Job:
                     raise ImageNotFound(f"{error} (a build takes base images from this node; it pulls none)") from error
             if not self.pull or (name, platform) in self._pulled:
                 with contextlib.suppress(ImageNotFound):
-                    return select(self.store, name, platform, best_only=True)
+                    return select(self.store, self._pulled.get((name, platform), name), platform, best_only=True)
             try:
-                self.fetch_image(name, platform)
+                local_name = self.fetch_image(name, platform) or name
             except ImageError as error:
                 if self.pull:
                     raise
                 return self._local_substitute(name, error)
-            self._pulled.add((name, platform))
-            return select(self.store, name, platform)
+            self._pulled[name, platform] = local_name
+            return select(self.store, local_name, platform)
 
     def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
         """Use a local image of another platform with a warning, as BuildKit does; without one, raise the error."""

@@ -7,7 +7,7 @@ import secrets
 import shutil
 import stat
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_agent.build import metadata, mount_specs, sources, stages
@@ -19,6 +19,7 @@ from orch_agent.build.runner import Output, StepCommand, StepMount
 from orch_agent.build.sources import Source
 from orch_agent.build.stages import Stage
 from orch_agent.build.state import StageState
+from orch_agent.images.errors import NotPermitted
 from orch_agent.images.merged import Attributes, LayerWriter
 from orch_agent.images.rootfs import DEFAULT_PATH
 
@@ -44,6 +45,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     network = job.expanded(state, item, item.flags.get("network", job.run.network))
     if network not in NETWORKS:
         raise fail(f"RUN --network={network} is unknown; choose one of {', '.join(NETWORKS)}")
+    own_network = job.run.network_for(network)
     is_insecure = _is_insecure(job, item, fail)
     environment, key_environment = _environment(job, state, specs)
     args, script = _command(state, item)
@@ -66,7 +68,8 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
                 working_dir,
                 user,
                 tuple(mounts),
-                host_network=network != "none",
+                host_network=network != "none" and own_network is None,
+                network=own_network,
                 settings=job.run,
                 is_insecure=is_insecure,
                 stop=job.stop,
@@ -89,7 +92,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     }
     if specs:
         key["mounts"] = [_key(spec, binds.get(index)) for index, spec in enumerate(specs)]
-    if network == "none":
+    if network != "default":
         key["network"] = network
     if is_insecure:
         key["security"] = "insecure"
@@ -105,8 +108,8 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
     if security == "insecure" and not job.run.may_be_insecure:
         raise fail(
             "RUN --security=insecure is granted to no build unasked; build with --allow security.insecure, "
-            "on a node whose orchd runs with --allow privileged"
-        )
+            "on a node whose orchd runs with --allow privileged, as a user without a stack prefix"
+        ) from NotPermitted()
     return security == "insecure"
 
 
@@ -182,6 +185,8 @@ class _Mounter:
                 source = _bind_source(*bound, self.folder, read_only=spec.read_only)
                 return StepMount(spec.target, source, spec.read_only)
             case "cache":
+                if prefix := self.job.store.scope.prefix:
+                    spec = replace(spec, id=f"{prefix}\0{spec.id}")
                 folder = self.held.enter_context(
                     self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)
                 )

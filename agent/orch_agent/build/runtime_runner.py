@@ -1,6 +1,6 @@
-"""Executes RUN in a container of the node's own runtime, on the host's network.
+"""Executes RUN in a container of the node's own runtime.
 
-The confinement is that of tasks: default capabilities, masked paths. The host's resolv.conf and
+The confinement is that of tasks: default capabilities, masked paths. Files for resolv.conf and
 hosts are mounted, so that names resolve; the empty files and folders that mounts need as targets are taken out of the
 layer afterwards, if the image did not have them.
 """
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from orch_agent.build import step_containers
 from orch_agent.build.errors import BuildError
-from orch_agent.build.runner import Output, RunSettings, StepCommand, StepMount
+from orch_agent.build.runner import Output, StepCommand, StepMount
 from orch_agent.images.layer_limit import LayerLimit
 from orch_agent.images.merged import MergedTree, PathProblem
 from orch_agent.unconfined import unconfine
@@ -162,9 +162,12 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
     )
     # As in Docker, so that sudo works. The flag would protect nothing: a Dockerfile can say USER root.
     config["process"]["noNewPrivileges"] = False
+    for namespace in config["linux"]["namespaces"]:
+        if namespace["type"] == "network" and command.network:
+            namespace["path"] = command.network.namespace()
     settings = command.settings
     config["mounts"] += [
-        _host_file(path, settings, Path(command.work_dir).parent)
+        _host_file(path, command)
         for path in _HOST_FILES
         if Path(path).exists() or (path == "/etc/hosts" and settings.hosts)
     ]
@@ -189,9 +192,13 @@ def _limit(value: int) -> int:
     return _UNLIMITED if value < 0 else value
 
 
-def _host_file(path: str, settings: RunSettings, folder: Path) -> dict[str, object]:
+def _host_file(path: str, command: StepCommand) -> dict[str, object]:
     """The host's own file, or for names of the build's own a longer one beside the step."""
-    source = Path(path).resolve()
+    source, settings, folder = Path(path).resolve(), command.settings, Path(command.work_dir).parent
+    if path == "/etc/resolv.conf" and command.network:
+        source = folder / "resolv.conf"
+        source.write_text(command.network.resolv_conf(), encoding="utf-8")
+        source.chmod(0o644)
     if path == "/etc/hosts" and settings.hosts:
         text = source.read_text(encoding="utf-8", errors="surrogateescape") if source.exists() else ""
         source = folder / "hosts"

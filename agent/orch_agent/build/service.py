@@ -3,20 +3,22 @@
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_agent.build.builder import Builder
 from orch_agent.build.cluster_login import cluster_login
 from orch_agent.build.contexts import ContextFolder, ContextStore, folder_key
 from orch_agent.build.events import BuildEvent, EventKind
+from orch_agent.build.runner import BuildNetwork
 from orch_agent.build.runtime_runner import RuntimeStepRunner
 from orch_agent.build.ssh_agents import SshAgents
 from orch_agent.build.wish import Listing, Wish
-from orch_agent.images.registry.pull import pull
+from orch_agent.images.registry.pull import name_to_pull, pull
 from orch_agent.images.store import ImageStore
 from orch_proto import build_session as protocol
 from orch_proto.build_session import Session, SessionBroken
+from orch_proto.image_scope import UNLIMITED, ImageScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +32,10 @@ class Place:
     """Whether the node's policy allows steps without walls."""
     logins_socket: Path | None = None
     """Where the cluster's logins for registries are asked for."""
+    allows_host_network: bool = False
+    network: BuildNetwork | None = None
+    scope: ImageScope = UNLIMITED
+    """The caller's scope. A limited user has separate caches, and none of the privileges that the node allows."""
 
 
 def serve(session: Session, place: Place, end: Callable[[], None]) -> None:
@@ -40,13 +46,16 @@ def serve(session: Session, place: Place, end: Callable[[], None]) -> None:
         SessionBroken: the client went away, or says what it may not.
     """
     wish = Wish(session.expect(protocol.WISH))
-    store = ImageStore(place.images, sweep=False)
+    store = ImageStore(place.images, sweep=False, scope=place.scope)
     contexts = ContextStore.of(place.images)
     client = _Client(session)
     agents = SshAgents(wish.texts("ssh"), client.send)
     with contextlib.ExitStack() as held:
+        if place.network:
+            held.callback(place.network.close)
         folders = {
-            name: _receive(session, name, wish.listing(name), contexts, held) for name in ("", *wish.table("folders"))
+            name: _receive(session, name, _scoped(wish.listing(name), place.scope), contexts, held)
+            for name in ("", *wish.table("folders"))
         }
         session.wait_at_most(None)
         is_over = threading.Event()
@@ -58,6 +67,11 @@ def serve(session: Session, place: Place, end: Callable[[], None]) -> None:
     # The client need not wait for the rest.
     store.collect_garbage()
     contexts.prune()
+
+
+def _scoped(listing: Listing, scope: ImageScope) -> Listing:
+    """The client names the owner of a cached context, so a limited user could otherwise read or replace any."""
+    return replace(listing, owner=f"\0{scope.prefix}\0{listing.owner}") if scope.prefix and listing.owner else listing
 
 
 class _Client:
@@ -89,9 +103,11 @@ def _build(client: _Client, wish: Wish, place: Place, store: ImageStore, given: 
         if wish.truth("progress"):
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
-    def fetch(name: str, platform: str) -> None:
+    def fetch(name: str, platform: str) -> str:
         login = cluster_login(place.logins_socket, name)
+        name = name_to_pull(store, name, login)
         pull(store, name, lambda text: progress(BuildEvent(EventKind.NOTE, 0, text)), login=login, platform=platform)
+        return name
 
     # The runtime's folder is on the node's tmpfs.
     builder = Builder(
@@ -109,7 +125,11 @@ def _build(client: _Client, wish: Wish, place: Place, store: ImageStore, given: 
         labels=wish.pairs("labels"),
         target=wish.text("target") or None,
         platform=wish.text("platform"),
-        run=wish.run_settings(is_privileged_allowed=place.allows_privileged),
+        run=wish.run_settings(
+            is_privileged_allowed=place.allows_privileged and not place.scope.prefix,
+            is_host_network_allowed=place.allows_host_network and not place.scope.prefix,
+            network=place.network,
+        ),
         named={**wish.pairs("images"), **{name: folder for name, folder in given.folders.items() if name}},
         secrets=wish.secrets(),
         agents=given.agents,

@@ -207,6 +207,8 @@ class _StageBuild:
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if epoch_s is not None:
             record["epoch"] = epoch_s
+        if store.scope.prefix:  # secrets, proxies and cache mounts shape a layer without being part of its key
+            record["scope"] = store.scope.prefix
         key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
         used_ns = next(self._job.uses_ns)
         is_new = self._job.no_cache or self._stage.name in self._job.no_cache_stages
@@ -226,7 +228,7 @@ class _StageBuild:
                 reproducible.set_times(upper, epoch_s, all_of_them=prepared.has_client_times)
                 created = reproducible.rfc3339(epoch_s)
             if any(upper.iterdir()):
-                layer = store.layers.adopt(upper, state.parent_chain)
+                layer = store.layers.adopt(upper, state.parent_chain, state.chain_ids)
                 step = Step(layer.chain_id, layer.diff_id, created)
             else:
                 step = Step(state.parent_chain or "", "", created)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from orch_agent.build.errors import BuildError
-from orch_agent.build.runner import RunSettings
+from orch_agent.build.runner import BuildNetwork, RunSettings
 from orch_proto import build_session as protocol
 from orch_proto.ulimits import ULIMITS
 
@@ -84,11 +84,13 @@ class Wish:
             raise _malformed("folders")
         return Listing(_text(listing, "owner"), _text(listing, "folder"), listing.get("entries"))
 
-    def run_settings(self, *, is_privileged_allowed: bool) -> RunSettings:
+    def run_settings(
+        self, *, is_privileged_allowed: bool, is_host_network_allowed: bool = False, network: BuildNetwork | None = None
+    ) -> RunSettings:
         """What all RUN have in common."""
-        # Steps run on the host's own network.
+        gateway = network.host_gateway if network and self.text("network") != "host" else "127.0.0.1"
         hosts = {
-            name: "127.0.0.1" if address == "host-gateway" else address for name, address in self.pairs("hosts").items()
+            name: gateway if address == "host-gateway" else address for name, address in self.pairs("hosts").items()
         }
         for name, address in hosts.items():
             try:
@@ -102,6 +104,8 @@ class Wish:
             raise _malformed("shm_bytes")
         return RunSettings(
             network=self.text("network") or "default",
+            own_network=network,
+            may_use_host_network=is_host_network_allowed,
             hosts=hosts,
             shm_bytes=shm_bytes,
             ulimits={name: _limits(name, pair) for name, pair in self.table("ulimits").items()},

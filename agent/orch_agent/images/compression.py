@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from orch_agent.images.digests import CHUNK_BYTES, ByteSource
-from orch_agent.images.errors import ArchiveRefused
-from orch_agent.images.limits import XZ_MEMORY_BYTES, ZSTD_WINDOW_BYTES
+from orch_agent.images.errors import ArchiveRefused, LimitExceeded
+from orch_agent.images.limits import EXPANSION_ALLOWANCE_BYTES, EXPANSION_RATIO, XZ_MEMORY_BYTES, ZSTD_WINDOW_BYTES
 
 _GZIP = b"\x1f\x8b"
 _XZ = b"\xfd7zXZ\x00"
@@ -71,9 +71,11 @@ class _DecoderReader:
 
 
 class _Guarded:
-    """Turns each library's own failure into `ArchiveRefused`."""
+    """Turns each library's own failure into `ArchiveRefused`, and stops compression bombs."""
 
-    def __init__(self, source: ByteSource, kind: str) -> None:
+    def __init__(self, source: ByteSource, kind: str, compressed: "_Prefixed") -> None:
+        self._compressed = compressed
+        self._output_bytes = 0
         self._source = source
         self._kind = kind
         self._failures: tuple[type[BaseException], ...] = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error)
@@ -83,6 +85,16 @@ class _Guarded:
             self._failures += (_zstandard.ZstdError,)
 
     def read(self, size: int, /) -> bytes:
+        data = self._decompress(size)
+        self._output_bytes += len(data)
+        if self._output_bytes > EXPANSION_ALLOWANCE_BYTES + EXPANSION_RATIO * self._compressed.read_bytes:
+            raise LimitExceeded(
+                f"the archive's {self._kind} data expands to more than {EXPANSION_RATIO} times its size, like a "
+                "compression bomb; remove large empty files from it, or load it uncompressed"
+            )
+        return data
+
+    def _decompress(self, size: int) -> bytes:
         try:
             return self._source.read(size)
         except self._failures as error:
@@ -102,6 +114,7 @@ class _Prefixed(io.RawIOBase):
     def __init__(self, prefix: bytes, source: ByteSource) -> None:
         super().__init__()
         self._prefix = prefix
+        self.read_bytes = len(prefix)
         self._source = source
 
     def readable(self) -> bool:
@@ -116,7 +129,9 @@ class _Prefixed(io.RawIOBase):
         if self._prefix:
             data, self._prefix = self._prefix[:size], self._prefix[size:]
             return data
-        return self._source.read(size)
+        data = self._source.read(size)
+        self.read_bytes += len(data)
+        return data
 
 
 def opened(source: ByteSource) -> tuple[str, ByteSource]:
@@ -136,13 +151,13 @@ def opened(source: ByteSource) -> tuple[str, ByteSource]:
     whole = _Prefixed(magic, source)
     if magic.startswith(_GZIP):
         if _igzip is not None:
-            return "gzip", _Guarded(_igzip.IGzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip")
-        return "gzip", _Guarded(gzip.GzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip")
+            return "gzip", _Guarded(_igzip.IGzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
+        return "gzip", _Guarded(gzip.GzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
     if magic.startswith(_XZ):
         make_xz = lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)  # noqa: E731 - one of two
-        return "xz", _Guarded(_DecoderReader(whole, make_xz), "xz")
+        return "xz", _Guarded(_DecoderReader(whole, make_xz), "xz", whole)
     if _BZIP2.match(magic):
-        return "bzip2", _Guarded(_DecoderReader(whole, bz2.BZ2Decompressor), "bzip2")
+        return "bzip2", _Guarded(_DecoderReader(whole, bz2.BZ2Decompressor), "bzip2", whole)
     if _ZSTD.match(magic):
         if _zstandard is None:
             raise ArchiveRefused(
@@ -152,5 +167,5 @@ def opened(source: ByteSource) -> tuple[str, ByteSource]:
         reader = _zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES).stream_reader(
             whole, read_across_frames=True
         )
-        return "zstd", _Guarded(reader, "zstd")
+        return "zstd", _Guarded(reader, "zstd", whole)
     return "none", whole

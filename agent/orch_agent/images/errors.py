@@ -4,6 +4,7 @@
     ├── InvalidReference    the caller's name of an image does not follow the grammar
     ├── ImageNotFound       no image of that name or id is on this node
     ├── ImageInUse          the image cannot be removed now
+    ├── NotPermitted        the caller's scope or the node's policy forbids it
     ├── DiskFull            there is no room for it
     ├── ArchiveRefused      an archive from outside is malformed, hostile or of an unknown kind
     │   ├── DigestMismatch  its content is not what its digest promises
@@ -24,6 +25,10 @@ class InvalidReference(ImageError):
 
 class ImageNotFound(ImageError):
     """Raised by the store when neither a reference nor an id matches."""
+
+
+class NotPermitted(ImageError):
+    """Raised for a name outside the caller's scope, or a privilege that a build does not have."""
 
 
 class ImageInUse(ImageError):

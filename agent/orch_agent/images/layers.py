@@ -10,8 +10,9 @@ import hashlib
 import json
 import os
 import secrets
+import tempfile
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from orch_agent.damage import report_damage
@@ -20,7 +21,7 @@ from orch_agent.images.compression import opened
 from orch_agent.images.digests import ByteSource, HashingReader
 from orch_agent.images.errors import ArchiveRefused, DigestMismatch, StoreCorrupt
 from orch_agent.images.extract import Extractor
-from orch_agent.images.limits import UnpackLimits
+from orch_agent.images.limits import DEFAULT_UNPACK_LIMITS, UnpackLimits
 from orch_agent.images.read_ahead import ReadAhead
 from orch_agent.images.tarrecord import TarRecorder, is_recorded, write_recorded
 from orch_agent.images.tarstream import TarStream
@@ -54,8 +55,13 @@ class Layer:
 class LayerStore:
     """The unpacked layers beneath one folder; callers hold the ingest lock while they add."""
 
-    def __init__(self, root: Path, staging: Path, *, durable: bool) -> None:
-        """Keep layers in `root`; `staging` is a folder on the same file system, swept by the owner."""
+    def __init__(self, root: Path, staging: Path, *, durable: bool, repack: bool = False) -> None:
+        """Keep layers in `root`; `staging` is a folder on the same file system, swept by the owner.
+
+        With `repack`, built and imported layers are unpacked again from their tar. A folder can hold more than its
+        digest covers (sockets, the root's mode, files named like whiteouts), and all users share a layer by digest.
+        """
+        self._repack = repack
         self._root = root
         self._staging = staging
         self._durable = durable
@@ -122,6 +128,8 @@ class LayerStore:
         present = self.get(chain_id)
         if present:
             return present
+        below_bytes = sum(layer.size_bytes for layer in map(self.get, parents) if layer)
+        limits = replace(limits, unpacked_bytes=max(0, min(limits.unpacked_bytes, limits.image_bytes - below_bytes)))
         stage = self.stage()
         try:
             tree = _new_tree(stage)
@@ -176,21 +184,23 @@ class LayerStore:
             packed = hashlib.sha256()
             write_layer(str(tree), packed.update)
             diff_id = f"sha256:{packed.hexdigest()}"
+            if self._repack:
+                return self._repacked(tree, diff_id, diff_id, ())
             present = self.get(diff_id)
             return present or self._keep(stage, Layer(diff_id, diff_id, unpacked.entries, unpacked.size_bytes))
         finally:
             files.remove_tree(stage)
 
-    def adopt(self, tree: Path, parent_chain: str | None) -> Layer:
+    def adopt(self, tree: Path, parent_chain: str | None, parents: Sequence[str] = ()) -> Layer:
         """Make a step's written folder a layer: it is moved, not copied; its digest is that of its tar.
 
-        `tree` must be in a folder made by `stage`, and is gone afterwards.
+        `tree` must be in a folder made by `stage`, and is gone afterwards. `parents` is as for `unpack`.
         """
         digest = hashlib.sha256()
         written = write_layer(str(tree), digest.update)
         diff_id = f"sha256:{digest.hexdigest()}"
         chain_id = digests.of_bytes(f"{parent_chain} {diff_id}".encode()) if parent_chain else diff_id
-        present = self.get(chain_id)
+        present = self._repacked(tree, diff_id, chain_id, parents) if self._repack else self.get(chain_id)
         if present:
             files.remove_tree(tree)
             return present
@@ -200,6 +210,17 @@ class LayerStore:
             return self._keep(stage, Layer(chain_id, diff_id, written.entries, written.size_bytes))
         finally:
             files.remove_tree(stage)
+
+    def _repacked(self, tree: Path, diff_id: str, chain_id: str, parents: Sequence[str]) -> Layer:
+        with tempfile.TemporaryFile(dir=self._staging) as tar:
+
+            def write(data: bytes) -> None:
+                files.require_room(tar.fileno(), len(data))
+                tar.write(data)
+
+            write_layer(str(tree), write)
+            tar.seek(0)
+            return self.unpack(tar, diff_id=diff_id, chain_id=chain_id, parents=parents, limits=DEFAULT_UNPACK_LIMITS)
 
     def discard_unreferenced(self, referenced: Collection[str], trash: Path) -> int:
         """Move every layer whose chain id is not in `referenced` to the folder `trash`; returns the bytes of its files.

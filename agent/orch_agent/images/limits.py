@@ -14,7 +14,10 @@ class UnpackLimits:
     """Entries of one layer. The largest public layers hold about 300,000; each entry costs an inode."""
 
     unpacked_bytes: int = 64 * GIBIBYTE
-    """Bytes of one layer after decompression: what stops a gzip bomb."""
+    """Bytes of one layer after decompression."""
+
+    image_bytes: int = 128 * GIBIBYTE
+    """Bytes of a layer together with all layers below it."""
 
     path_bytes: int = 4096
     """Length of one path, the kernel's PATH_MAX."""
@@ -55,3 +58,7 @@ XZ_MEMORY_BYTES = 256 * MEBIBYTE
 """Memory an xz stream may ask for; `xz -9` needs 65 MiB to decompress."""
 ZSTD_WINDOW_BYTES = 512 * MEBIBYTE
 """Largest window of a zstd stream, as written by `zstd --long=29`."""
+EXPANSION_RATIO = 200
+"""How many times its size compressed data may expand. Ordinary files reach about 10; gzip of zeros reaches 1,000."""
+EXPANSION_ALLOWANCE_BYTES = 1 * GIBIBYTE
+"""Output allowed on top of the ratio, for layers with preallocated files such as an empty database."""

@@ -37,6 +37,7 @@ from orch_agent.images.errors import (
     ImageInUse,
     ImageNotFound,
     InvalidReference,
+    NotPermitted,
     StoreCorrupt,
 )
 from orch_agent.images.index import Index, IndexEntry
@@ -44,6 +45,7 @@ from orch_agent.images.layers import LayerStore
 from orch_agent.images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS, ArchiveLimits, UnpackLimits
 from orch_agent.images.model import ConfigDocument, ImageInfo, read_config, write_config
 from orch_agent.images.steps import StepCache
+from orch_proto.image_scope import UNLIMITED, ImageScope
 from orch_rpc.state_files import write_file
 
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{4,64})\Z")
@@ -79,12 +81,15 @@ class ImageStore:
         sweep: bool = True,
         unpack_limits: UnpackLimits = DEFAULT_UNPACK_LIMITS,
         archive_limits: ArchiveLimits = DEFAULT_ARCHIVE_LIMITS,
+        scope: ImageScope = UNLIMITED,
     ) -> None:
         """Open the store at `root`, making it if missing, and sweep what a crash left.
 
         With `durable` an image that was reported survives a loss of power; without it the disk is not waited for.
         Without `sweep` that is left to the caller's `collect_garbage`, for those in a hurry.
+        `scope` limits the names that loads, imports and builds may assign.
         """
+        self.scope = scope
         self.root = root
         self._durable = durable
         self._unpack_limits = unpack_limits
@@ -97,7 +102,7 @@ class ImageStore:
         for folder in mine:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         (root / "empty").chmod(0o755)
-        self.layers = LayerStore(root / "layers", self._staging, durable=durable)
+        self.layers = LayerStore(root / "layers", self._staging, durable=durable, repack=bool(scope.prefix))
         self.steps = StepCache(root / "cache")
         if sweep:
             self.collect_garbage()
@@ -205,6 +210,13 @@ class ImageStore:
 
     # ---- adding ---------------------------------------------------------------------------------
 
+    def permitted(self, names: tuple[reference.Reference, ...]) -> tuple[reference.Reference, ...]:
+        """Returns the names, or raises `NotPermitted` if one is outside the store's scope."""
+        for name in names:
+            if refusal := self.scope.refusal(name.familiar):
+                raise NotPermitted("{}: {}; {}".format(*refusal))
+        return names
+
     def load(self, source: BinaryIO | Path) -> tuple[ImageInfo, ...]:
         """Load every image of a `docker save` archive or OCI layout in a tar (plain, gzip, xz, bzip2, zstd).
 
@@ -216,7 +228,9 @@ class ImageStore:
         with self.ingesting():
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
             infos = tuple(
-                self.register(image.config_raw, references=image.references, manifest_raw=image.manifest_raw)
+                self.register(
+                    image.config_raw, references=self.permitted(image.references), manifest_raw=image.manifest_raw
+                )
                 for image in found
             )
         self.collect_garbage()
@@ -231,14 +245,14 @@ class ImageStore:
         Args:
             source: the archive.
             wanted: the image's id, or its name in a registry with a digest.
-            name: as people wrote it.
+            name: as people wrote it; empty for no name.
             tagged_at_unix_ms: when the name was assigned on the other node. A later assignment here is kept.
 
         Raises:
             ArchiveRefused: the archive is malformed, hostile or too large, or has another image.
             InvalidReference: the name is not one.
         """
-        parsed = reference.parse(name)
+        parsed = reference.parse(name) if name else None
         pinned = reference.parse(wanted) if "@" in wanted else None
         with self.ingesting():
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
@@ -246,6 +260,8 @@ class ImageStore:
             ids = [digests.of_bytes(image.config_raw) for image in images]
             if len(ids) != 1 or (pinned is None and ids != [wanted]):
                 raise DigestMismatch(f"what was sent for {name} is not the image {wanted[:19]}; look at that node")
+            if parsed is None:
+                return self.register(images[0].config_raw)
             documents = origin.leading_to(ids[0], images[0].documents)
             names = origin.names(pinned or parsed, documents)
             info = self.register(
@@ -270,7 +286,7 @@ class ImageStore:
             ArchiveRefused: the tar is malformed, hostile or too large.
             InvalidReference: the name is not one.
         """
-        names = (reference.parse(name),) if name else ()
+        names = self.permitted((reference.parse(name),) if name else ())
         with self.ingesting():
             document = rootfs.import_rootfs(tar, self.layers, self._unpack_limits, changes, platform)
             info = self.register(write_config(document), references=names)
@@ -315,6 +331,8 @@ class ImageStore:
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
             table = self._read_table()
+            if self.scope.prefix:  # others find and push the image by its present manifest
+                entry = table.images.get(image_id, entry)
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
             names = tuple(name for name in names if table.tagged_at.get(name, 0) <= at_ms)
@@ -450,6 +468,8 @@ class ImageStore:
 
     @staticmethod
     def _canonical_in(table: Index, name: str) -> str | None:
+        if name.startswith("sha256:") and _ID.match(name):
+            return None  # also a valid tag of the repository "sha256", which must not shadow an id
         try:
             parsed = reference.parse(name)
         except InvalidReference:

@@ -70,11 +70,12 @@ def in_order(builds: Sequence[Build]) -> list[Build]:
 
 
 async def is_on_a_node(stub: ControlAsyncStub, image: str) -> bool:
-    """Whether any ready node has the image."""
+    """Whether a ready node has the image, and is trusted for its name."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=image))
     with calling(f"look for the image {image}"):
         answer = await stub.CallNodes(CallNodesRequest(call=call), timeout=CALL_TIMEOUT_S)
-    return any(item.result.HasField("image_inspect") for item in answer.answers)
+    images = (item.result.image_inspect.image for item in answer.answers if item.result.HasField("image_inspect"))
+    return any(not image.unconfirmed for image in images)
 
 
 async def build_image(stub: ControlAsyncStub, host: str, build: Build, *, quiet: bool) -> str:

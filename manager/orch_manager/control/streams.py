@@ -9,8 +9,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from orch_manager import tasks as states
+from orch_manager.ca.image_scope import confine_image_call
 from orch_manager.control.log_targets import LogTargets, find_target
 from orch_manager.control.queries import name_of, resolve
+from orch_manager.image_sources import record_source
 from orch_manager.registry_logins import login_for
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.errands import Errands
@@ -186,6 +188,8 @@ class Streams:
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
         call.about(f"node {node_id}")
+        confine_image_call(self._store, call.caller.stack_prefix, first.start.call)
+        await record_source(self._store, node_id, first.start.call)
         self._add_login(first.start.call)
         with self._errands.told(node_id, first.start.call):
             async for output in self._pipe(context, node_id, first.start.call):

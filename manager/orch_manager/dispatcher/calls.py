@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from orch_manager.dispatcher.hub import Hub
+from orch_manager.image_sources import mark_unconfirmed
 from orch_proto import node_questions
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult
@@ -57,4 +58,6 @@ class NodeCalls:
             result = await self.ask(node.id, call)
         except OrchError as error:
             result = NodeCallResult(error=CallError(code=error.code.name, message=error.to_details()))
+        if result.HasField("image_inspect"):
+            mark_unconfirmed(node, call.image_inspect.reference, result.image_inspect.image)
         return NodeAnswer(node_id=node.id, node_hostname=node.description.hostname, result=result)

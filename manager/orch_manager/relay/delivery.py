@@ -104,11 +104,12 @@ class ImageDelivery:
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 
     async def _tag_time(self, request: FetchImageRequest) -> int:
-        """When the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if unknown."""
+        """When the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
         question = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
         answers = await self._calls.ask_all(self._calls.ready_nodes(), question)
         images = [answer.result.image_inspect.image for answer in answers]
-        return max((image.tagged_at_unix_ms for image in images if image.id == request.image_id), default=0)
+        tagged = [image for image in images if image.id == request.image_id and not image.unconfirmed]
+        return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # older versions kept no times
 
     async def _holders(self, request: FetchImageRequest) -> list[NodeAnswer]:
         nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]

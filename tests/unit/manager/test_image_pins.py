@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
 from orch_manager.dispatcher.calls import NodeCalls
+from orch_manager.image_sources import mark_unconfirmed
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node
@@ -26,6 +27,11 @@ class Nodes:
 
     def awaited_nodes(self) -> list[Node]:
         return []
+
+    async def ask(self, _node_id: str, _call: NodeCall, **_options: float) -> NodeCallResult:
+        result = NodeCallResult()
+        result.image_resolve.pinned_reference = INDEX
+        return result
 
     async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeAnswer]:
         return [
@@ -83,3 +89,16 @@ def test_the_image_tagged_last_wins() -> None:
     rebuilt.tagged_at_unix_ms, copy.tagged_at_unix_ms, other.tagged_at_unix_ms = 30, 10, 20
     for images in itertools.permutations((rebuilt, copy, other)):
         assert found(*images).pins == {"r.example/web:1": Pin("sha256:a")}
+
+
+def test_worker_cannot_claim_a_name() -> None:
+    """A trusted node and the registry both outrank it, unless a user chose that worker as the name's source."""
+
+    def claim(*sources: str) -> ImageSummary:
+        claimed = ImageSummary(id="sha256:claimed", tagged_at_unix_ms=1 << 60, created_at_unix_ms=1 << 60)
+        mark_unconfirmed(Node(image_sources=sources), "r.example/web:1", claimed)
+        return claimed
+
+    assert found(claim("r*", "other"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:a")}
+    assert found(claim()).pins == {"r.example/web:1": Pin(INDEX)}
+    assert found(claim("r.example/web"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:claimed")}

@@ -156,6 +156,11 @@ def _choose(client: RegistryClient, named: Document, platform: str) -> _Choice:
     )
 
 
+def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
+    """Returns what to pull for a name. A limited user pulls by digest, which moves no tag that others rely on."""
+    return resolve(name, login=login) if store.scope.prefix else name
+
+
 def _names(wanted: Reference, named: Document) -> tuple[Reference, ...]:
     """The digest that the registry knows it by, which a deploy pins, and its tag. An index's is not its manifest's."""
     by_digest = replace(wanted, tag=None, digest=named.digest)

@@ -106,7 +106,7 @@ async def look_up(
     while True:
         # Those that are on their way to a new leader may have what the others lack.
         all_asked = not calls.awaited_nodes()
-        found = await asyncio.gather(*(_find(calls, reference) for reference in wanted))
+        found = await asyncio.gather(*(_find(calls, reference, running or {}) for reference in wanted))
         missing = [reference for reference, images in zip(wanted, found, strict=True) if not images]
         waited_s = asyncio.get_running_loop().time() - started_s
         if all_asked or waited_s >= (_ATTACH_WAIT_S if missing else _NEWER_WAIT_S):
@@ -114,7 +114,13 @@ async def look_up(
         await asyncio.sleep(_POLL_S)
     if never := [reference for reference in missing if policies[reference] == "never"]:
         raise FailedPrecondition(what, f"image {never[0]} is on no node, and its pull_policy is never", _todo(never[0]))
-    asked = [reference for reference in wanted if reference in missing or policies[reference] == "always"]
+    # A name that only untrusted workers have must not shadow the registry's.
+    doubtful = [
+        reference
+        for reference, images in zip(wanted, found, strict=True)
+        if images and images[0].unconfirmed and policies[reference] not in ("never", "always")
+    ]
+    asked = [reference for reference in wanted if reference in missing + doubtful or policies[reference] == "always"]
     remote, unresolved = ([], asked) if offline else (asked, [])
     facts.pins.update({each: (running or {}).get(each, Pin("(not resolved)")) for each in unresolved})
     answers = await asyncio.gather(
@@ -128,24 +134,33 @@ async def look_up(
             facts.warnings.append(
                 f"{answer.why}; goes on with what the stack runs, {present.digest.rpartition('@')[2][:19]}"
             )
-        else:
+        elif reference not in doubtful:
             raise answer
     for reference, images in zip(wanted, found, strict=True):
-        if reference in asked:
-            continue
-        # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
-        latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
-        # A registry digest is preferred to the id, because it also works on other platforms.
-        pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)
-        facts.pins[reference] = Pin(pin, "" if "@" in pin else latest.platform.architecture)
-        if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
-            facts.warnings.append(
-                f"image {reference} differs between nodes: using {latest.id[:19]} from {latest.node_hostname}, "
-                "which was built, pulled or tagged last"
-            )
+        if reference not in facts.pins:
+            _pin_latest(facts, reference, images)
     if not all_asked and len(asked) < len(wanted):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
+
+
+def _pin_latest(facts: ImageFacts, reference: str, images: list[ImageSummary]) -> None:
+    """Pins the image that was given the name last."""
+    # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
+    latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
+    # A registry digest is preferred to the id, because it also works on other platforms.
+    pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)
+    facts.pins[reference] = Pin(pin, "" if "@" in pin else latest.platform.architecture)
+    if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
+        facts.warnings.append(
+            f"image {reference} differs between nodes: using {latest.id[:19]} from {latest.node_hostname}, "
+            "which was built, pulled or tagged last"
+        )
+    if latest.unconfirmed:
+        facts.warnings.append(
+            f"no manager or registry confirms image {reference}: using {latest.id[:19]} from worker "
+            f"{latest.node_hostname}; build or load it again if you do not trust that node"
+        )
 
 
 def _pin(reference: str, image: ImageSummary) -> str:
@@ -156,6 +171,8 @@ def _pin(reference: str, image: ImageSummary) -> str:
     repository = reference.partition("@")[0]
     if ":" in repository.rpartition("/")[2]:
         repository = repository.rpartition(":")[0]
+    if image.unconfirmed and "@" in reference:
+        return f"{repository}@{reference.partition('@')[2]}"  # each node verifies the digest itself
     return next((name for name in image.references if name.startswith(f"{repository}@")), image.id)
 
 
@@ -168,6 +185,7 @@ async def _ask_registry(calls: NodeCalls, reference: str, what: str, login: Regi
     call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login))
     why = "no node could ask its registry"
     nodes = [node for node in calls.ready_nodes() if login is None or node.role == NodeRole.NODE_ROLE_MANAGER]
+    nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)  # a worker could answer with any digest
     for node in nodes[:_REGISTRY_NODES]:
         try:
             result = await calls.ask(node.id, call, timeout_s=_REGISTRY_WAIT_S)
@@ -196,9 +214,14 @@ async def _wait_for_nodes(calls: NodeCalls, what: str) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-async def _find(calls: NodeCalls, reference: str) -> list[ImageSummary]:
+async def _find(calls: NodeCalls, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
+    """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
     answers = await calls.ask_all(calls.ready_nodes(), call)
-    return [
+    images = [
         answer.result.image_inspect.image for answer in answers if answer.result.WhichOneof("result") == "image_inspect"
     ]
+    if confirmed := [image for image in images if not image.unconfirmed]:
+        return confirmed
+    known_id = reference if reference.startswith("sha256:") else running.get(reference, Pin("")).digest
+    return [ImageSummary(id=image.id, platform=image.platform) for image in images if image.id == known_id] or images

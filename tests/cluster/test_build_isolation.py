@@ -1,0 +1,111 @@
+"""A limited user's images and builds stay away from other stacks, and builds stay away from the node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import Playground, Result, wait_for
+
+pytestmark = pytest.mark.long
+Orch = Callable[..., Result]
+
+
+@pytest.fixture(scope="module")
+def limited(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Orch:
+    """Runs orch as a user who is limited to the prefix `shop`."""
+    folder = tmp_path_factory.mktemp("limited")
+    env, file = {"ORCH_CONFIG": str(folder), "ORCH_HOST": ""}, str(folder / "context")
+    trio.orch("cluster", "user", "add", "builder", "--role", "deploy", "--stack-prefix", "shop", "-o", file)
+    trio.orch("context", "import", "builder", file, env=env)
+    trio.orch("context", "use", "builder", env=env)
+    return lambda *words, ok=True: trio.orch(*words, ok=ok, env=env)
+
+
+@pytest.fixture
+def servers(trio: Playground, tmp_path: Path, busybox: str) -> Iterator[list[str]]:
+    """URLs of a file on the first node's loopback and on the second node's address."""
+    (tmp_path / "page").write_text("content\n")
+    addresses = {1: "127.0.0.1:8391", 2: f"{trio.place(2).address}:8391"}
+    serve = [busybox, "httpd", "-f", "-h", str(tmp_path), "-p"]
+    processes = [
+        subprocess.Popen(["nsenter", f"--net={trio.place(node).namespace_path}", *serve, address])
+        for node, address in addresses.items()
+    ]
+    urls = [f"http://{address}/page" for address in addresses.values()]
+    try:
+        wait_for(lambda: trio.run_on(1, busybox, "wget", "-Yoff", "-O", os.devnull, *urls, ok=False).status == 0, "web")
+        yield urls
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
+def build(orch: Orch, folder: Path, steps: str, *options: str, ok: bool = True) -> str:
+    (folder / "Dockerfile").write_text(f"FROM test:1\n{steps}\n")
+    result = orch("image", "build", "--progress=plain", *options, str(folder), ok=ok)
+    assert (result.status == 0) == ok, result
+    return result.stderr
+
+
+def test_foreign_names_are_refused_and_audited(trio: Playground, limited: Orch, tmp_path: Path) -> None:
+    """By build, load, import and push, and also within the prefix if another stack uses the name."""
+    archive = str(tmp_path / "image.tar")
+    assert "STACK_NAME" in build(limited, tmp_path, "", "-t", "victim:1", ok=False)
+    build(limited, tmp_path, "RUN touch /mine", "-t", "shop_shared:1")
+    trio.deploy("other", "services: {web: {image: 'shop_shared:1', stop_signal: KILL}}")
+    assert "outside your stacks" in build(limited, tmp_path, "", "-t", "shop_shared:2", ok=False)
+    trio.orch("stack", "rm", "other")
+    trio.orch("image", "save", "test:1", "-o", archive)
+    assert "STACK_NAME" in limited("image", "load", archive, ok=False).stderr
+    assert "STACK_NAME" in limited("image", "import", archive, "victim:2", ok=False).stderr
+    trio.orch("image", "tag", "test:1", "localhost:1/victim:3")
+    assert "cluster's logins" in limited("image", "push", "localhost:1/victim:3", ok=False).stderr
+    trio.orch("image", "rm", "localhost:1/victim:3")
+    log = trio.orch("events", "--audit", "--since", "1h", "--no-follow").stdout
+    for text in ("an image victim:1", "an image test:1", "an image victim:2", "push localhost:1/victim:3"):
+        assert text in log
+
+
+def test_limited_user_deploys_a_build(limited: Orch, tmp_path: Path) -> None:
+    """The default image name of a stack file is within the scope, on every node."""
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN rm /bin/vi\nUSER 1000\n")
+    (tmp_path / "stack.yml").write_text("services: {web: {build: ., stop_signal: KILL, deploy: {mode: global}}}")
+    limited("deploy", "--name", "shopbuilt", str(tmp_path / "stack.yml"))
+    limited("stack", "rm", "shopbuilt")
+
+
+def test_caches_are_separate(trio: Playground, limited: Orch, tmp_path: Path) -> None:
+    """Neither cached steps nor cache mounts pass from a limited user to an admin."""
+    step = "RUN --mount=type=cache,target=/c mkdir /c/once"
+    build(limited, tmp_path, step)
+    assert "CACHED" in build(limited, tmp_path, step)
+    assert "CACHED" not in build(trio.orch, tmp_path, step)
+
+
+@pytest.mark.parametrize("step", ["RUN wget {}", "ADD {} /page"])
+def test_builds_have_their_own_network(
+    trio: Playground, limited: Orch, tmp_path: Path, servers: list[str], step: str
+) -> None:
+    """Other hosts are reachable; the node's loopback takes a privilege that limited users never have."""
+    loopback, outside = map(step.format, servers)
+    build(limited, tmp_path, outside)
+    assert "refused" in build(trio.orch, tmp_path, loopback, ok=False)
+    assert "host-network" in build(limited, tmp_path, loopback, "--network=host", ok=False)
+    build(trio.orch, tmp_path, loopback, "--network=host")
+
+
+def test_git_cannot_reach_the_nodes_loopback(trio: Playground, tmp_path: Path, servers: list[str]) -> None:
+    """The node runs git inside the build's network."""
+    assert "connect" in build(trio.orch, tmp_path, f"ADD {servers[0]}.git /r", ok=False)
+    assert "not found" in build(trio.orch, tmp_path, f"ADD {servers[1]}.git /r", ok=False)
+
+
+def test_host_network_needs_the_nodes_policy(clean: Playground, tmp_path: Path) -> None:
+    """This holds for admins too, and the failed build leaves no network behind."""
+    assert "host-network" in build(clean.orch, tmp_path, "RUN true\nRUN --network=host true", ok=False)
