@@ -171,7 +171,7 @@ class TarStream:
         if self._bytes > self._limits.unpacked_bytes:
             raise LimitExceeded(
                 f"the archive unpacks to more than {self._limits.unpacked_bytes} bytes, "
-                "which this node does not accept; if it is no compression bomb, split it into smaller layers"
+                "which this node does not accept; if it is no compression bomb, split it into smaller layers or images"
             )
 
     def _exactly(self, size: int) -> bytes:

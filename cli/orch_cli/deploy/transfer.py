@@ -53,9 +53,12 @@ async def send_to_node(
     result: RelayResult | None = None
     with calling(doing), ExitStack() as cleanup:
         cleanup.callback(display.finish, label)
-        stream = stub.SendToNode(_requests(call, chunks, node, failure), timeout=TIMEOUT_S)
+        accepted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        cleanup.callback(_settle, accepted, value=False)
+        stream = stub.SendToNode(_requests(call, chunks, node, failure, accepted), timeout=TIMEOUT_S)
         async for output in stream:
             which = output.WhichOneof("output")
+            _settle(accepted, value=which != "error")
             if which == "build_progress":
                 display.message(output.build_progress.text)
             elif which == "image_transfer":
@@ -78,10 +81,18 @@ async def send_to_node(
     return result
 
 
+def _settle(future: asyncio.Future[bool], *, value: bool) -> None:
+    if not future.done():
+        future.set_result(value)
+
+
 async def _requests(
-    call: RelayCall, chunks: Iterator[bytes], node: str, failure: list[CliError]
+    call: RelayCall, chunks: Iterator[bytes], node: str, failure: list[CliError], accepted: asyncio.Future[bool]
 ) -> AsyncIterator[SendToNodeRequest]:
     yield SendToNodeRequest(start=SendToNodeStart(node=node, call=call))
+    # If a write crosses the manager's refusal, gRPC reports an internal error in place of the refusal.
+    if not await accepted:
+        return
     try:
         # Reading and packing may block on a slow disk, and the answers must be read meanwhile.
         while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:

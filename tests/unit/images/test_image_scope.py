@@ -11,9 +11,14 @@ import pytest
 import zstandard
 
 from orch_agent.images import compression
+from orch_agent.images.digests import chain_ids, of_bytes
 from orch_agent.images.errors import LimitExceeded
+from orch_agent.images.limits import UnpackLimits
+from orch_agent.images.registry.pull import name_to_pull, pull
 from orch_agent.images.store import ImageStore
 from orch_proto.image_scope import ImageScope
+from unit.images.archives import entry, tar
+from unit.images.registries import BadRegistry, image
 
 
 def test_only_stack_names_are_in_scope() -> None:
@@ -47,3 +52,30 @@ def test_compression_bomb_is_stopped(compress: Callable[[bytes], bytes], monkeyp
     assert round_trip(ordinary := os.urandom(100_000)) == ordinary
     with pytest.raises(LimitExceeded, match="compression bomb"):
         round_trip(bytes(1 << 20))
+
+
+def test_limited_pull_moves_no_tag(store: ImageStore) -> None:
+    """The image arrives under its digest, and the tag keeps the image that an admin gave it."""
+    limited = ImageStore(store.root, durable=False, scope=ImageScope("shop"))
+    with BadRegistry() as registry:
+        name = f"{registry.host}/web:1"
+        original = store.import_rootfs(io.BytesIO(tar(entry("a", b"admin"))), name)
+        registry.put("1", image([tar(entry("a", b"other"))]))
+        assert pull(limited, name_to_pull(limited, name, None), lambda _text: None).id != original.id
+    assert store.resolve(name).id == original.id
+
+
+def test_tag_cannot_shadow_an_id(store: ImageStore) -> None:
+    """`sha256:HEX` is also a valid tag, but a task that is pinned to it gets the image with that id."""
+    pinned = store.import_rootfs(io.BytesIO(tar(entry("a", b"pinned"))), None)
+    store.import_rootfs(io.BytesIO(tar(entry("a", b"other"))), pinned.id)
+    assert store.resolve(pinned.id).id == pinned.id
+
+
+def test_layers_count_towards_the_image_limit(store: ImageStore) -> None:
+    """Layers that are each small enough are refused when their sum is not."""
+    raw, limits = tar(entry("a", bytes(100_000))), UnpackLimits(image_bytes=150_000)
+    first, second = chain_ids((of_bytes(raw), of_bytes(raw)))
+    store.layers.unpack(io.BytesIO(raw), diff_id=first, chain_id=first, limits=limits)
+    with pytest.raises(LimitExceeded):
+        store.layers.unpack(io.BytesIO(raw), diff_id=first, chain_id=second, parents=[first], limits=limits)
