@@ -63,6 +63,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto.build_session import SOCKET_NAME
+from orch_proto.node_policy import Policy
 from orch_proto.placeholders import NodeFacts, slot_name
 from orch_proto.types_pb2 import GenericResource
 from orch_proto.version import VERSION
@@ -223,7 +224,7 @@ class Agent:
             host_gateway=membership.host,
             socket=places.manager_socket.with_name(SOCKET_NAME),
             logins_socket=logins_socket,
-            policies=places.policies,
+            policy=lambda: Policy.of(places.policies, self._records.policy.cluster, self._records.policy.node),
         )
         self._collection = ImageCollection(
             membership.node_id,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET
 from typing import TYPE_CHECKING
@@ -22,6 +22,7 @@ from orch_proto import defaults, privileges
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_proto.build_session import FailureFinder
+from orch_proto.node_policy import Policy
 from orch_rpc import logs, servers
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class BuildServer:
         host_gateway: the address at which steps reach this node.
         socket: where clients of this host ask.
         logins_socket: where builds ask for the cluster's logins.
-        policies: what the node allows containers beyond their walls.
+        policy: returns the node's current policy.
     """
 
     def __init__(
@@ -57,19 +58,27 @@ class BuildServer:
         host_gateway: str,
         socket: Path,
         logins_socket: Path,
-        policies: Collection[str],
+        policy: Callable[[], Policy],
     ) -> None:
         self._workers = workers
-        self._order = {
+        self._policy = policy
+        self._places = {
             "images": str(images),
             "runtime_socket": str(runtime_socket),
             "network_socket": str(network_socket),
             "host_gateway": host_gateway,
             "logins_socket": str(logins_socket),
-            "allows_privileged": "yes" if privileges.PRIVILEGED in policies else "",
-            "allows_host_network": "yes" if {privileges.PRIVILEGED, privileges.HOST_NETWORK} & {*policies} else "",
         }
         self._socket = socket
+
+    @property
+    def _order(self) -> dict[str, str]:
+        policy = self._policy()
+        return {
+            **self._places,
+            "allows_privileged": "yes" if policy.allows(privileges.PRIVILEGED) else "",
+            "allows_host_network": "yes" if policy.allows(privileges.HOST_NETWORK) else "",
+        }
 
     async def run(self) -> None:
         """Takes connections of this host until cancelled."""

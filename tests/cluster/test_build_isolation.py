@@ -109,3 +109,18 @@ def test_git_cannot_reach_the_nodes_loopback(trio: Playground, tmp_path: Path, s
 def test_host_network_needs_the_nodes_policy(clean: Playground, tmp_path: Path) -> None:
     """This holds for admins too, and the failed build leaves no network behind."""
     assert "host-network" in build(clean.orch, tmp_path, "RUN true\nRUN --network=host true", ok=False)
+
+
+def test_policy_changes_apply_to_builds(trio: Playground, tmp_path: Path) -> None:
+    """A node's exception takes effect without a restart, and outranks `orchd --allow`."""
+    build(trio.orch, tmp_path, "RUN --network=host true")
+
+    def is_refused() -> bool:
+        return "host-network" in trio.orch("image", "build", str(tmp_path), ok=False).stderr
+
+    trio.orch("node", "update", "node-1", "--deny", "host-network")
+    try:
+        wait_for(is_refused, "the refusal")
+    finally:
+        trio.orch("node", "update", "node-1", "--allow", "host-network")
+    wait_for(lambda: not is_refused(), "the permission")

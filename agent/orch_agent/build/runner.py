@@ -75,7 +75,7 @@ class RunSettings:
         if mode == "host" and not self.may_use_host_network:
             raise NotPermitted(
                 "the host's network needs a node that allows host-network and a user without a stack prefix; "
-                "use the default network, which has outbound access"
+                "use the default network, or have an admin run: orch node update NODE --allow host-network"
             )
         return self.own_network if mode == "default" else None
 
