@@ -16,7 +16,7 @@ from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.network_needs import DIRECT_DRIVERS, MACVLAN
+from orch_proto.network_needs import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
 from orch_rpc import logs
 
 log = logs.get("network")
@@ -84,6 +84,7 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
         underlay=here.data_path_address if spans else "",
         vxlan_port=network.data_path_port or defaults.DATA_PATH_PORT,
         wire=wire,
+        cloud_metadata=allows_cloud_metadata(network.spec),
         encrypted=network.spec.encrypted,
         extra_subnets=tuple(pool.subnet for pool in network.ipam.pools if not pool.gateway),
     )

@@ -22,14 +22,22 @@ DIRECT_DRIVERS: Final = (MACVLAN, IPVLAN)
 #: Networks that are there without being made: the node's own, and none at all.
 HOST, NONE = "host", "none"
 PREDEFINED: Final = (HOST, NONE, "bridge")
+#: The driver option that unblocks the cloud metadata service, and the privilege that tasks on such a network need.
+CLOUD_METADATA: Final = "cloud-metadata"
 _LAST_VLAN: Final = 4094
+
+
+def allows_cloud_metadata(spec: NetworkSpec) -> bool:
+    """Whether tasks on the network may connect to the cloud metadata service."""
+    return spec.driver_options.get(CLOUD_METADATA) == "true"
 
 
 def needs_of(spec: NetworkSpec) -> tuple[str, ...]:
     """What a network needs of a node; empty when any will do."""
     if spec.driver in DIRECT_DRIVERS:
         return spec.driver, f"{LINK}{spec.driver_options.get('parent', '')}"
-    return (WIREGUARD,) if spec.encrypted else ()
+    needs = (WIREGUARD,) if spec.encrypted else ()
+    return (*needs, CLOUD_METADATA) if allows_cloud_metadata(spec) else needs
 
 
 def first_missing(needs: Collection[str], features: Collection[str]) -> str:
@@ -46,7 +54,7 @@ def split_vlan(link: str) -> tuple[str, int]:
 
 
 def _has(need: str, features: Collection[str]) -> bool:
-    if need in features:
+    if need in features or need == CLOUD_METADATA:  # The node's policy decides the latter.
         return True
     base, vlan = split_vlan(need.removeprefix(LINK))
     return need.startswith(LINK) and vlan > 0 and VLAN in features and f"{LINK}{base}" in features

@@ -10,7 +10,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import Final
 
-from orch_proto.network_needs import DIRECT_DRIVERS
+from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MountType
@@ -46,6 +46,8 @@ _LEADING_OUT: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
+#: The needs of a network (see `network_needs`) that are also privileges.
+_OF_NETWORKS: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
 _PLAIN: Final = frozenset(
     [
         PRIVILEGED,
@@ -54,7 +56,7 @@ _PLAIN: Final = frozenset(
         APPARMOR,
         DEVICE_RULES,
         NETWORK_VOLUMES,
-        *DIRECT_DRIVERS,
+        *_OF_NETWORKS,
         *_HOST_NAMESPACES.values(),
     ]
 )
@@ -80,9 +82,9 @@ def wanted_by_task(task: Task) -> tuple[str, ...]:
     return wanted(task.spec.container, (need for attachment in task.networks for need in attachment.needs))
 
 
-def wanted(container: ContainerSpec, network_drivers: Iterable[str] = ()) -> tuple[str, ...]:
-    """What a container on networks with these drivers asks for, each once, in order."""
-    words = [driver for driver in network_drivers if driver in DIRECT_DRIVERS]
+def wanted(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
+    """What a container on networks with these needs asks for, each once, in order."""
+    words = [need for need in network_needs if need in _OF_NETWORKS]
     if container.privileges.privileged:
         words.append(PRIVILEGED)
     if container.namespaces.network == "host":

@@ -108,7 +108,8 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="mtu=BYTES; encrypted (overlay); parent=INTERFACE, macvlan_mode=MODE (macvlan); parent=INTERFACE (ipvlan)",
+        help="mtu=BYTES; cloud-metadata=true; encrypted (overlay); "
+        "parent=INTERFACE, macvlan_mode=MODE (macvlan); parent=INTERFACE (ipvlan)",
     )
 
 

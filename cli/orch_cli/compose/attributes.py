@@ -454,7 +454,8 @@ NETWORK: Final[Table] = {
     "driver": yes(note="overlay, macvlan, ipvlan; bridge and default are read as overlay, with a warning"),
     "driver_opts": yes(
         Shape.PAIRS,
-        "mtu; overlay: encrypted, on nodes with WireGuard; macvlan and ipvlan: parent, macvlan_mode, ipvlan_mode",
+        "mtu; cloud-metadata; overlay: encrypted, on nodes with WireGuard; "
+        "macvlan and ipvlan: parent, macvlan_mode, ipvlan_mode",
     ),
     "ipam": yes(
         Shape.TABLE,

@@ -15,7 +15,7 @@ from orch_cli.compose.report import Report
 from orch_cli.compose.view import View
 from orch_cli.network_options import ENCRYPTED_OPTION, MTU_OPTION
 from orch_proto import defaults, file_templates, volume_drivers
-from orch_proto.network_needs import DIRECT_DRIVERS, HOST, NONE
+from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS, HOST, NONE
 from orch_proto.placeholders import fill_in
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
@@ -204,10 +204,10 @@ def _driver_options(view: View, spec: NetworkSpec) -> None:
         elif name == ENCRYPTED_OPTION:
             value = options.scalar(name)
             spec.encrypted = value is None or value.text.lower() not in ("false", "0")
-        elif spec.driver in DIRECT_DRIVERS:
+        elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
             spec.driver_options[name] = options.text(name) or ""
         else:
-            options.warn(name, "has no effect", "overlay networks have mtu and encrypted")
+            options.warn(name, "has no effect", f"overlay networks have mtu, encrypted and {CLOUD_METADATA}")
 
 
 def _ipam(view: View, spec: NetworkSpec) -> None:

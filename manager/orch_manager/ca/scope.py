@@ -23,7 +23,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
 from orch_proto import control_pb2 as control
-from orch_proto.network_needs import DIRECT_DRIVERS
+from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.privileges import APPARMOR_PROFILE
 from orch_proto.specs_pb2 import (
@@ -228,10 +228,12 @@ class StackScope:
     def _check_networks(self, prefix: str, networks: Collection[NetworkSpec]) -> None:
         """Refuses networks that affect more than the user's own stacks."""
         for spec in networks:
-            if spec.driver in DIRECT_DRIVERS:
+            is_direct = spec.driver in DIRECT_DRIVERS
+            if is_direct or allows_cloud_metadata(spec):
+                risk = f"{spec.driver} reaches the nodes' LAN" if is_direct else f"{CLOUD_METADATA} exposes credentials"
                 raise PermissionDenied(
                     f"cannot define network {spec.annotations.name}",
-                    f"{spec.driver} reaches the nodes' LAN, and you are limited to stacks that begin with {prefix!r}",
+                    f"{risk}, and you are limited to stacks that begin with {prefix!r}",
                     "ask an admin to create it under that name, and declare it as external",
                 )
         self._check_subnets(prefix, networks)

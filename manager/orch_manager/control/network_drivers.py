@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_manager.store.tables import Reader
 from orch_proto.data_path import ports_between_nodes
-from orch_proto.network_needs import DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
+from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_proto.objects_pb2 import Cluster, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import PortProtocol
@@ -15,9 +15,7 @@ from orch_rpc.errors import FailedPrecondition
 
 #: Options by driver, with their values where these are a closed set; `mtu` and `encrypted` are fields of their own.
 _OPTIONS: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
-    "": {},
-    "overlay": {},
-    "bridge": {},
+    **{driver: {CLOUD_METADATA: ("true", "false")} for driver in ("", "overlay", "bridge")},
     MACVLAN: {"parent": (), "macvlan_mode": ("bridge", "private", "vepa", "passthru")},
     IPVLAN: {"parent": (), "ipvlan_mode": ("l2",)},
 }

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from orch_manager.cluster_policy import cluster_rules
 from orch_manager.store.tables import Reader
 from orch_proto import privileges
+from orch_proto.network_needs import needs_of
 from orch_proto.node_policy import Policy, how_to_allow
 from orch_proto.objects_pb2 import Network, Node
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -28,13 +29,13 @@ def check_policies(
     Raises:
         PolicyRefusal: naming the word that the policies lack.
     """
-    drivers = (
-        network.spec.driver
+    networks = (
+        network.spec
         if (network := reader.get(Network, each.target))
-        else (new_networks or {}).get(each.target, NetworkSpec()).driver
+        else (new_networks or {}).get(each.target, NetworkSpec())
         for each in spec.task.networks
     )
-    asked = privileges.wanted(spec.task.container, drivers)
+    asked = privileges.wanted(spec.task.container, (need for each in networks for need in needs_of(each)))
     if not asked:
         return
     rules = cluster_rules(reader)

@@ -149,6 +149,17 @@ def test_lan_networks_are_denied(scope: StackScope, driver: str) -> None:
         scope(LIMITED, "Control/ApplyStack", request)
 
 
+def test_a_limited_user_cannot_unblock_cloud_metadata() -> None:
+    """The option is denied in a stack and on a single network."""
+    apply, create = apply_request(), control.CreateRequest()
+    for spec in (apply.spec.networks.add(), create.spec.network):
+        spec.annotations.name = "shop_net"
+        spec.driver_options["cloud-metadata"] = "true"
+    for method, request in (("ApplyStack", apply), ("Create", create)):
+        with pytest.raises(PermissionDenied, match="cloud-metadata"):
+            StackScope(Overlay(State()))(LIMITED, f"Control/{method}", request)
+
+
 def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
     """Exec into another stack is denied."""
     scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))
