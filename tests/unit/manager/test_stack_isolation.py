@@ -88,6 +88,10 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             stub, right, wrong = agent.control, with_password("hunter2"), with_password("hunter3")
             for request in (right, wrong):
                 request.spec.services[0].mode.replicated.replicas = 0
+            cluster = (await stub.ClusterInfo(control.ClusterInfoRequest())).cluster
+            cluster.spec.policy.allow.append("network-volumes")
+            allowing = control.Spec(cluster=cluster.spec)
+            await stub.Update(control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id=cluster.id, spec=allowing))
             await stub.ApplyStack(right)
             assert (await stub.PlanStack(right)).changes != (await stub.PlanStack(wrong)).changes
             plan = await stub.PlanStack(wrong, metadata=READER)
