@@ -247,7 +247,7 @@ class Objects:
         if isinstance(item, Cluster) and _without_tunables(item.spec) != _without_tunables(spec):
             raise InvalidArgument(
                 what,
-                "only the node policy, "
+                "only the node policy, the quotas, "
                 "the certificates' lifetime, the heartbeat period, the task history and the data-path port "
                 "can change this way",
                 "lock it with orch cluster lock, rotate its root with orch cluster ca --rotate",
