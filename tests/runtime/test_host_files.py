@@ -38,6 +38,17 @@ def test_devices_masks_and_streams_are_private(node: RuntimeNode, client: Runtim
         client.delete(plan["id"], force=True)
 
 
+def test_global_proc_entries_are_read_only(node: RuntimeNode, client: RuntimeClient) -> None:
+    """Entries such as /proc/meminfo, whose mode all mounts share, cannot be changed; a process's own files can."""
+    plan = node.plan(["sleep", "60"])
+    proc = Path(f"/proc/{client.run(plan).pid}/root/proc")
+    try:
+        entries = [path for path in proc.iterdir() if not path.is_symlink() and not path.is_char_device()]
+        assert [path.name for path in entries if not os.statvfs(path).f_flag & os.ST_RDONLY] == ["1"]
+    finally:
+        client.delete(plan["id"], force=True)
+
+
 def test_oci_devices_masks_and_streams_are_private(oci: OciRoot) -> None:
     """The OCI command line shares no writable device of the host either."""
     assert oci.detached("run", "private", oci.config("sleep", "60"), "--detach") == 0

@@ -10,7 +10,7 @@ import errno
 import os
 
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.child.stage import NULL_DEVICE, ROOT_MOUNT_POINT, stage_directory
+from orch_runtime.child.stage import EMPTY_FOLDER, NULL_DEVICE, ROOT_MOUNT_POINT, stage_directory
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel import mounts, process
 from orch_runtime.kernel.user_namespace import in_user_namespace
@@ -163,14 +163,8 @@ def _mask(root_fd: int, path: str) -> None:
     fd = open_existing(root_fd, path)
     if fd < 0:
         return
-    if mounts.is_directory(fd):
-        tree = mounts.detached_filesystem(
-            "tmpfs",
-            [("size", "4k"), ("mode", "755")],
-            mounts.MOUNT_ATTR_RDONLY | mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC,
-        )
-    else:
-        tree = mounts.open_tree(mounts.AT_FDCWD, NULL_DEVICE, mounts.OPEN_TREE_CLONE)
+    source = EMPTY_FOLDER if mounts.is_directory(fd) else NULL_DEVICE
+    tree = mounts.open_tree(mounts.AT_FDCWD, source, mounts.OPEN_TREE_CLONE)
     mounts.move_mount_fd(tree, fd, path)
     os.close(tree)
     os.close(fd)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 ROOT_MOUNT_POINT = "/root"
 NULL_DEVICE = "/null"
+EMPTY_FOLDER = "/empty"
 #: Room for all private copies of files in one container.
 COPIED_FILES_BYTES = 1 << 20
 # OCI config-linux, "Default Devices".
@@ -30,6 +31,7 @@ _LINKS = (
     ("core", "/proc/kcore"),
     ("ptmx", "pts/ptmx"),
 )
+_READONLY_PROC = "/readonly-proc"
 _UNMAPPED_UID = 65534  # user_namespaces(7), "Unmapped user and group IDs"
 # The container can write to the copied files on this tmpfs. The inode limit also bounds extended attributes.
 _BASE_OPTIONS = f"mode=700,size={COPIED_FILES_BYTES},nr_inodes=256"
@@ -113,21 +115,42 @@ def _build(stage: StagePlan, directory: str, controllers: list[tuple[str, str]])
 
 def _restrict(stage: StagePlan, directory: str, base: str) -> None:
     root = stage["target"]
+    readonly = [path[len(root) :] for path in stage["readonly"]]
+    if root == "/proc" and "/sys" in readonly:
+        _protect_proc(directory, base + _READONLY_PROC, stage["masked"])
+        readonly = [path for path in readonly if path.count("/") != 1]
     for path in stage["masked"]:
         place = directory + path[len(root) :]
         try:
             is_folder = stat.S_ISDIR(os.stat(place).st_mode)
         except OSError:
             continue
-        if is_folder:
-            mounts.mount("tmpfs", place, "tmpfs", _RESTRICTED | mounts.MS_RDONLY, "size=0,mode=755")
-        else:
-            mounts.mount(base + NULL_DEVICE, place, "", mounts.MS_BIND)
-    for path in stage["readonly"]:
-        place = directory + path[len(root) :]
+        mounts.mount(base + (EMPTY_FOLDER if is_folder else NULL_DEVICE), place, "", mounts.MS_BIND)
+    for path in readonly:
+        place = directory + path
         if os.path.exists(place):
-            mounts.mount(place, place, "", mounts.MS_BIND | mounts.MS_REC)
-            mounts.mount("", place, "", mounts.MS_BIND | mounts.MS_REMOUNT | mounts.MS_RDONLY | _RESTRICTED)
+            _bind_readonly(place, place, mounts.MS_REC)
+
+
+def _bind_readonly(source: str, target: str, flags: int) -> None:
+    mounts.mount(source, target, "", mounts.MS_BIND | flags)
+    mounts.mount("", target, "", mounts.MS_BIND | mounts.MS_REMOUNT | mounts.MS_RDONLY | _RESTRICTED)
+
+
+def _protect_proc(directory: str, view: str, masked: list[str]) -> None:
+    """Make everything in a procfs read-only but the folders of processes.
+
+    The kernel stores the mode and owner of an entry such as /proc/meminfo once for all mounts, so chmod in one
+    container would change it for the host and every other container.
+    """
+    os.mkdir(view)
+    _bind_readonly(directory, view, 0)
+    os.chdir(view)  # short paths make these 50 mounts faster
+    target = f"../{os.path.basename(directory)}/"
+    for entry in os.scandir():
+        name = entry.name
+        if not (name.isdigit() or entry.is_symlink() or f"/proc/{name}" in masked):
+            mounts.mount(name, target + name, "", mounts.MS_BIND)
 
 
 def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str]]) -> tuple[int, int]:
@@ -144,6 +167,8 @@ def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str
     mounts.mount("orch", base, "tmpfs", mounts.MS_NOSUID | mounts.MS_NOEXEC, _BASE_OPTIONS)
     os.mkdir(base + ROOT_MOUNT_POINT)
     _make_character_device(base + NULL_DEVICE, "null", os.makedev(1, 3))
+    os.mkdir(base + EMPTY_FOLDER, 0o755)
+    _bind_readonly(base + EMPTY_FOLDER, base + EMPTY_FOLDER, 0)
     sysctl_fd = -1
     own_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     for index, stage in enumerate(stages):
