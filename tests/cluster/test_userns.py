@@ -10,6 +10,8 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from orch_agent.id_ranges import IdShift
+from orch_proto.privileges import USERNS_DEFAULT
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
 STACK = """
 services:
@@ -42,6 +44,18 @@ def deploy(playground: Playground, folder: Path) -> None:
     """Deploys the stack and waits until it is healthy."""
     (folder / "token").write_text("secret\n")
     playground.deploy("ns", STACK.replace("TOKEN", str(folder / "token")))
+
+
+def restart_with_default(playground: Playground, *, userns: bool) -> None:
+    """Restarts the daemon, and waits until the manager knows its new default."""
+    playground.kill("orchd")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("ORCHD_USERNS", str(userns).lower())
+        playground.restart_daemon()
+    wait_for(
+        lambda: (USERNS_DEFAULT in playground.objects(OBJECT_KIND_NODE)[0].node.description.policies) == userns,
+        "the node's new description",
+    )
 
 
 def test_root_is_unprivileged_on_the_node_and_everything_works(clean: Playground, tmp_path: Path) -> None:
@@ -83,6 +97,7 @@ def test_commands_stay_in_the_namespace_after_restarts(clean: Playground, tmp_pa
     deploy(clean, tmp_path)
     before = shell(clean, "web", "readlink /proc/1/ns/user")
     clean.kill("supervisor")
+    clean.kill("orchd")
     clean.restart_daemon()
     command = ("exec", "ns_web", "readlink", "/proc/self/ns/user")
     assert wait_for(lambda: clean.orch(*command, ok=False).stdout, "a command").split() == before
@@ -95,11 +110,9 @@ def test_opting_out_of_the_node_default_is_a_privilege(clean: Playground) -> Non
     clean.deploy("ns", stack + "    userns: false\n")
     assert shell(clean, "web", "cat /proc/self/uid_map")[1] == "0"
     try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("ORCHD_USERNS", "true")
-            clean.restart_daemon()
+        restart_with_default(clean, userns=True)
         clean.deploy("ns", stack)
         assert shell(clean, "web", "cat /proc/self/uid_map")[2] == "65536"
         assert "host-userns" in clean.deploy("ns", stack + "    userns: false\n", ok=False).stderr
     finally:
-        clean.restart_daemon()
+        restart_with_default(clean, userns=False)
