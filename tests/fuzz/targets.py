@@ -258,7 +258,11 @@ TARGETS = {
         [b"https://u:p@h.example:1/r.git#main:a/b", b"git@h.example:r.git"],
     ),
     "image-reference": Target(text(reference.parse), ImageError, [f"r.example:5000/a/b_c:1.0@{DIGEST}".encode()]),
-    "image-config": Target(lambda data: model.write_config(model.read_config(data)), ImageError, [CONFIG]),
+    "image-config": Target(
+        lambda data: model.write_config(model.read_config(data)),
+        ImageError,
+        [CONFIG, {"config": {"Labels": {"\ud800": ""}}}],
+    ),
     "image-manifest": Target(lambda data: manifests.read(data, ""), ImageError, MANIFESTS),
     "saved-image": Target(saved_image, ImageError, [[{"Config": "c.json", "RepoTags": ["a:1"], "Layers": []}]], 100),
     "layer": Target(

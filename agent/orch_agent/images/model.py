@@ -256,7 +256,7 @@ class _Reader:
             return {}
         if not isinstance(value, dict):
             raise self._refusal(path, "an object")
-        return value
+        return {self.string(key, path): item for key, item in value.items()}
 
     def fields(self, value: object, path: str) -> _Fields:
         return _Fields(self.mapping(value, path))
@@ -290,7 +290,7 @@ class _Reader:
     def integer(self, value: object, path: str) -> int:
         if value is None:
             return 0
-        if not isinstance(value, int) or isinstance(value, bool):
+        if not isinstance(value, int) or isinstance(value, bool) or value >= 2**63:
             raise self._refusal(path, "a whole number")
         return max(value, 0)
 
