@@ -60,6 +60,7 @@ def test_parser_survives_fixed_mutations(name: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", TARGETS)
 def test_parser_survives_new_mutations(name: str) -> None:
     """New inputs in every run. ORCH_FUZZ_SEED repeats a failure."""
