@@ -210,6 +210,7 @@ class ReplicatedEngine:
                 for peer in peers
             ),
             removed_ids=turns.membership.removed_ids,
+            failure=str(self._failure or ""),
         )
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:

@@ -139,6 +139,8 @@ class EngineStatus:
     peers: tuple[PeerProgress, ...] = ()
     #: Raft ids that belonged to members once.
     removed_ids: frozenset[int] = frozenset()
+    #: Why the engine stopped itself, for example because this member was removed. Empty otherwise.
+    failure: str = ""
 
 
 class StateMachine(Protocol):

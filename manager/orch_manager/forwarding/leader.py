@@ -81,7 +81,7 @@ class Leader:
         loop = asyncio.get_running_loop()
         while True:
             changed, found = self._changed, self.where()
-            if found is not None or loop.time() >= until_s:
+            if found is not None or self._status().failure or loop.time() >= until_s:
                 return found
             await self._wait_for(changed, until_s)
 
@@ -115,6 +115,9 @@ class Leader:
             what: the first part of the message.
             last_failure: why the last manager that was taken for the leader did not answer.
         """
+        if failure := self._status().failure:
+            why = f"this manager is shutting down ({failure}); nothing was changed"
+            return Unavailable(what, why, "repeat the command on another manager")
         found = self.where()
         if found is not None:
             reason = f" ({last_failure})" if last_failure else ""

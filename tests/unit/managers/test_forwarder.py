@@ -30,6 +30,7 @@ class Engine:
     def __init__(self, *addresses: str) -> None:
         self.members = (Member(1, "self", "127.0.0.1:1"), *(Member(n, "", a) for n, a in enumerate(addresses, 2)))
         self.leader_id: int | None = None
+        self.failure = ""
 
     def knows(self, address: str) -> None:
         """An entry of the log tells of one more."""
@@ -37,7 +38,7 @@ class Engine:
 
     def status(self) -> EngineStatus:
         role = Role.LEADER if self.leader_id == 1 else Role.FOLLOWER
-        return EngineStatus(1, role, 5, self.leader_id, 0, 0, 0, 0, 0, self.members)
+        return EngineStatus(1, role, 5, self.leader_id, 0, 0, 0, 0, 0, self.members, failure=self.failure)
 
 
 class Channels:
@@ -235,5 +236,19 @@ def test_a_leader_whose_address_comes_late_is_found() -> None:
         scene.engine.knows(address)
         assert await asked == b"answer"
         await server.stop(None)
+
+    run(story)
+
+
+def test_a_removed_manager_does_not_wait_for_a_leader() -> None:
+    """A call that is waiting for a leader fails with the real reason as soon as this manager's Raft engine fails."""
+
+    async def story() -> None:
+        scene = Scene("127.0.0.1:1", wait_s=3600)
+        call = asyncio.create_task(scene.ask())
+        await asyncio.sleep(0)
+        scene.engine.failure = "member 1 was removed from the cluster"
+        with pytest.raises(Unavailable, match=r"was removed from the cluster.*nothing was changed.*another manager"):
+            await call
 
     run(story)
