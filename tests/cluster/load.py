@@ -25,6 +25,8 @@ from typing import cast
 #: The server name under which `optional` requests without a connection are counted.
 UNREACHABLE = "unreachable"
 OPTIONAL_CONNECT_S = 2.0
+#: How long a datagram may stay unanswered after a later one of its flow was answered.
+REORDER_S = 2.0
 CONNECT_S, ANSWER_S = 45.0, 20.0
 """How long a request may take to be connected and to be answered; the kernel asks again after 1, 3, 7, 15 and 31 s."""
 
@@ -104,7 +106,7 @@ class Flow(asyncio.DatagramProtocol):
     """Datagrams from one socket, each answered by one."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, asyncio.Future[str]] = {}
+        self._waiting: dict[int, asyncio.Future[str]] = {}
         self._number = 0
         self._transport: asyncio.DatagramTransport
 
@@ -114,8 +116,16 @@ class Flow(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: object) -> None:
         del addr
         server, _, number = data.decode().split()
-        if number in self._waiting:
-            self._waiting.pop(number).set_result(server)
+        answer = self._waiting.pop(int(number), None)
+        if answer is not None and not answer.done():
+            answer.set_result(server)
+        asyncio.get_running_loop().call_later(REORDER_S, self._expire_before, int(number))
+
+    def _expire_before(self, answered: int) -> None:
+        for number in [number for number in self._waiting if number < answered]:
+            answer = self._waiting.pop(number)
+            if not answer.done():
+                answer.set_exception(TimeoutError("later datagrams were answered"))
 
     def error_received(self, exc: Exception) -> None:
         """A refusal belongs to no request: who is not answered runs out of time."""
@@ -123,7 +133,7 @@ class Flow(asyncio.DatagramProtocol):
     async def ask(self) -> str:
         """The name of the server that answered."""
         self._number += 1
-        answer = self._waiting[str(self._number)] = asyncio.get_running_loop().create_future()
+        answer = self._waiting[self._number] = asyncio.get_running_loop().create_future()
         self._transport.sendto(f"{self._number}\n".encode())
         async with asyncio.timeout(ANSWER_S):
             return await answer

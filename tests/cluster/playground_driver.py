@@ -20,6 +20,7 @@ from typing import TypeVar
 import grpc
 
 from orch_cli.playground.layout import Layout, NodePlace
+from orch_cli.playground.leftovers import cgroup_folders
 from orch_cli.playground.power import MODULES, processes_of, processes_of_part
 from orch_cli.playground.processes import ProcessId, identify
 from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
@@ -134,6 +135,16 @@ class Playground:
     def up(self, *options: str) -> None:
         size = ("--managers", str(self.managers), "--workers", str(self.workers))
         self.playground("up", "--subnet", self.subnet, "--metrics", *size, *options)
+
+    def prioritize_containers(self) -> None:
+        """Gives the containers the highest CPU weight, for tests that need prompt answers on a busy machine.
+
+        By default, all containers of a playground together get the CPU share of a single process.
+        """
+        for folder in cgroup_folders(self.layout.cgroup_root):
+            for name, highest in (("cpu.shares", "262144"), ("cpu.weight", "10000")):
+                if (folder / name).exists():
+                    (folder / name).write_text(highest)
 
     def down(self) -> None:
         self.playground("down")

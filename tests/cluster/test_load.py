@@ -44,6 +44,7 @@ def web(trio: Playground, talker: str) -> Iterator[Playground]:
     """Three servers with a health check, published, and a task that calls them by their virtual address."""
     assert talker in STACK
     trio.deploy("load", STACK % ("1", "stop-first"))
+    trio.prioritize_containers()
     yield trio
     trio.orch("stack", "rm", "load")
 

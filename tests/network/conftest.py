@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
+import secrets
 import shutil
 import signal
 import socket
@@ -19,8 +19,6 @@ import pytest
 from network.netlab import EchoServer, until, world_name
 from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
-
-_numbers = itertools.count()
 
 
 def _can_run() -> str:
@@ -38,7 +36,8 @@ class Lab:
     NODE_ADDRESS, CLIENT_ADDRESS = "192.0.2.1", "192.0.2.2"
 
     def __init__(self) -> None:
-        mark = f"{os.getpid()}-{next(_numbers)}"
+        # Not a counter: pytest and the tests import this module under different names, so there would be two.
+        mark = f"{os.getpid()}-{secrets.token_hex(3)}"
         self.root = Path(tempfile.mkdtemp(prefix=f"orch-net-test-{mark}-", dir="/run"))
         self.node, self.client = world_name(f"{mark}-node"), world_name(f"{mark}-client")
         self.resolv_conf = self.root / "resolv.conf"

@@ -3,11 +3,13 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from orch_manager.metrics import ManagerMetrics, RaftObserver
+from orch_raft import driver
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
 from orch_raft.errors import MembershipError, NotLeader, OutcomeUnknown, ProposalError, ReadUnconfirmed, Removed
@@ -253,15 +255,17 @@ def test_leadership_is_handed_over(cluster: Cluster) -> None:
     run(body)
 
 
-def test_a_leader_that_stops_hands_over_first(cluster: Cluster) -> None:
+def test_a_leader_that_stops_hands_over_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that is stopped in an orderly way is followed by another without waiting for an election timeout."""
+    # No election timeout expires during the test, so only a handover can produce a new leader.
+    cluster = Cluster(tmp_path, replace(OPTIONS, election_ms=60_000))
 
     async def body() -> None:
         await cluster.grow(3)
         leader = await cluster.leader()
-        await leader.stop()
-        terms = [engine.status().term for engine in cluster.engines.values()]
-        assert max(terms) > leader.status().term or any(e._turns.standing.is_leader for e in cluster.engines.values())
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "_FAREWELL_S", TIMEOUT_S)
+            await leader.stop()
         del cluster.engines[leader.status().member_id]
         await (await cluster.leader()).propose(b"next", timeout_s=TIMEOUT_S)
         await cluster.stop()
