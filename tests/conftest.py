@@ -20,6 +20,11 @@ settings.register_profile("repeatable", derandomize=True, deadline=None, suppres
 settings.load_profile("repeatable")
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end."""
+    items.sort(key=lambda item: not (item.path.parent.name == "cluster" and item.get_closest_marker("slow")))
+
+
 @pytest.fixture(scope="session")
 def busybox() -> str:
     """A statically linked busybox: all that a container needs."""

@@ -72,7 +72,7 @@ def host(layout: Layout) -> Footprint:
 
     return Footprint(
         mounts=Counter(point for point in _mount_points() if own(point) and point != str(NAMESPACES)),
-        cgroups=Counter(str(folder) for folder in _cgroups() if is_marked(str(folder))),
+        cgroups=Counter(_cgroups(is_marked)),
         links=Counter(name for name in links_of(Path(f"/proc/{os.getpid()}/ns/net")) if own(name)),
         namespaces=Counter(name for name in _names(NAMESPACES) if own(name)),
         rules=Counter(line for line in _ruleset(["nft"]) if own(line)),
@@ -91,7 +91,7 @@ def node(place: NodePlace) -> Footprint:
     """The footprint inside a node: what its containers, networks and services put into the kernel."""
     enter = ["nsenter", f"--net={place.namespace_path}", "--"]
     roots = (f"{place.run_dir}/", f"{place.state_dir}/")
-    folders = [str(folder) for folder in _cgroups() if f"{place.cgroup_parent}/" in str(folder)]
+    folders = _cgroups(lambda folder: f"{place.cgroup_parent}/" in folder)
     return Footprint(
         mounts=Counter(_numberless(point) for point in _mount_points() if point.startswith(roots)),
         cgroups=Counter(_numberless(folder) for folder in folders),
@@ -145,13 +145,13 @@ def _mount_points() -> Iterator[str]:
         yield unescape(line.split(" ")[4])
 
 
-def _cgroups() -> Iterator[Path]:
+def _cgroups(is_selected: Callable[[str], bool]) -> Iterator[str]:
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         left, _, right = line.partition(" - ")
         if right.split(" ")[0] in {"cgroup", "cgroup2"}:
             for folder, _, _ in os.walk(unescape(left.split(" ")[4])):
-                if not _has_only_spares(Path(folder)):
-                    yield Path(folder)
+                if is_selected(folder) and not _has_only_spares(Path(folder)):
+                    yield folder
 
 
 def _ruleset(nft: list[str]) -> list[str]:

@@ -7,6 +7,7 @@
 # Each version gets its own .venv-VERSION. To run all tests on one version: PYTHON=python3.14 tests/run.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
+unset PYTHONDONTWRITEBYTECODE
 
 oldest=3.11
 newest=3.15

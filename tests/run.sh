@@ -2,23 +2,27 @@
 # Installs what is missing and runs the tests.
 #
 #   tests/run.sh                 checks of the source, then every test but the long ones
-#   tests/run.sh --quick         checks of the source and the unit tests: no root needed, under a minute
+#   tests/run.sh --quick         checks of the source and the fast unit tests: no root needed, under a minute
 #   tests/run.sh --long          the long tests as well
 #   tests/run.sh [...] -- ARGS   hands ARGS to pytest (-k name, -x, --lf)
 #   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
 cd "$(dirname "$0")/.."
 unset ORCH_VENV
+# Container images often set this. Every command and every pytest process would then compile its modules again.
+unset PYTHONDONTWRITEBYTECODE
 
-unprivileged=(tests/unit tests/simulation tests/mutation tests/fuzz)
-privileged=(tests/runtime tests/runtime_images tests/network tests/cluster tests/faults tests/guest)
-all_folders=("${unprivileged[@]}" "${privileged[@]}")
+unprivileged=(tests/unit tests/mutation)
+# These do not depend on the wall clock, so they can run on whatever CPU time the others leave.
+background=(tests/simulation tests/fuzz)
+privileged=(tests/cluster tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
+all_folders=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=
 given=("$@")
 while [ $# -gt 0 ]; do
   case "$1" in
-    --quick) quick=yes unprivileged=(tests/unit) privileged=() ;;
+    --quick) quick=yes ;;
     --long) marks=() ;;
     --) shift; break ;;
     *) printf 'run.sh: unknown option %s: known are --quick, --long and --\n' "$1" >&2; exit 2 ;;
@@ -41,16 +45,14 @@ export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
 # The long tests include tests/guest, which boots its own kernel (User-Mode Linux, x86 only).
 if [ -z "$quick" ] && [ ${#marks[@]} = 0 ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi
 
-failed=()
+logs=$(mktemp -d)
+trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$logs"' EXIT
+
+# The checks run in parallel and are reported in order.
+names=() commands=() pids=()
 check() {
-  local name=$1 output
-  shift
-  if output=$("$@" 2>&1); then
-    printf '%-22s ok\n' "$name"
-  else
-    printf '%-22s FAILED: %s\n%s\n' "$name" "$*" "$output"
-    failed+=("$name")
-  fi
+  "${@:2}" >"$logs/${#names[@]}" 2>&1 &
+  names+=("$1") commands+=("${*:2}") pids+=($!)
 }
 check "lint" ruff check --quiet .
 check "format" ruff format --quiet --check .
@@ -58,28 +60,51 @@ check "types" mypy
 check "imports" lint-imports
 check "generated code" python proto/orch_proto/generate.py --check
 check "page of defaults" python proto/orch_proto/defaults_page.py --check
-check "all tests collected" python tests/check_collected.py "${all_folders[@]}"
+[ -n "$quick" ] || check "all tests collected" python tests/check_collected.py "${all_folders[@]}"
+failed=()
+for i in "${!names[@]}"; do
+  if wait "${pids[i]}"; then
+    printf '%-22s ok\n' "${names[i]}"
+  else
+    printf '%-22s FAILED: %s\n' "${names[i]}" "${commands[i]}"
+    cat "$logs/$i"
+    failed+=("${names[i]}")
+  fi
+done
 if [ ${#failed[@]} != 0 ]; then
   printf 'run.sh: stopped before the tests, as these checks failed: %s\n' "${failed[*]}" >&2
   exit 1
 fi
 
 status=0
-run_tests() {
+record_status() {
   local code=0
-  python -m pytest "$@" || code=$?
+  "$@" || code=$?
   # 5: nothing was chosen here, as with -k the name of a test of the other group.
   [ "$code" = 0 ] || [ "$code" = 5 ] || status=$code
 }
+run_tests() { record_status python -m pytest "$@"; }
+if [ -n "$quick" ]; then
+  run_tests tests/unit -m "not long and not slow" --numprocesses 2 --dist worksteal "$@"
+  exit "$status"
+fi
 run_tests "${unprivileged[@]}" "${marks[@]}" --numprocesses 2 --dist worksteal "$@"
-[ -z "$quick" ] || exit "$status"
+
+# At the lowest priority a test may wait long for a core, hence the timeout. A separate cache keeps --lf working.
+nice -n 19 python -m pytest "${background[@]}" -m "not long" --timeout 900 -o cache_dir=.pytest_cache/background "$@" \
+  >"$logs/background" 2>&1 &
+background_pid=$!
 
 # Cgroups are the one kind of leak that parallel test processes cannot attribute (tests/leaks.py).
 cgroups() { find /sys/fs/cgroup -type d -path '*orch*' | sort; }
 cgroups_before=$(cgroups)
 # These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
-run_tests "${privileged[@]}" -m "not long" --dist loadfile --tx "3*popen//python=tests/isolated.sh python" "$@"
+run_tests "${privileged[@]}" -m "not long" --dist loadfile --no-loadscope-reorder \
+  --tx "3*popen//python=tests/isolated.sh python" "$@"
+record_status wait "$background_pid"
+cat "$logs/background"
 # Long tests need all cores, and some download packages.
+[ ${#marks[@]} != 0 ] || run_tests "${background[@]}" -m long --numprocesses 2 --dist worksteal "$@"
 [ ${#marks[@]} != 0 ] || run_tests "${privileged[@]}" -m long "$@"
 leaked=$(comm -13 <(echo "$cgroups_before") <(cgroups))
 if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then

@@ -28,6 +28,7 @@ from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
 ORCH = Path(sys.executable).with_name("orch")
 COMMAND_LIMIT_S = 50.0
 POLL_S = 0.02
+MAX_POLL_S = 0.1
 
 __all__ = [
     "MODULES",
@@ -56,13 +57,16 @@ class Result:
 def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0) -> T:
     """Polls until a condition is true and returns its value; fails with what it was last."""
     deadline = time.monotonic() + limit_s
+    pause_s = POLL_S
     while True:
         value = condition()
         if value:
             return value
         if time.monotonic() > deadline:
             raise AssertionError(f"not within {limit_s:g} s: {what}; last seen: {value!r}")
-        time.sleep(POLL_S)
+        time.sleep(pause_s)
+        # Polling takes CPU time from the cluster that the test is waiting for.
+        pause_s = min(pause_s * 1.1, MAX_POLL_S)
 
 
 def own_subnet(number: int) -> str:

@@ -27,6 +27,8 @@ from orch_cli.playground.power import processes_of_part
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 from orch_proto.control_pb2_grpc import ControlStub
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:

@@ -20,6 +20,8 @@ from cluster.playground_driver import ORCH, Playground, command_line, own_subnet
 from orch_cli.playground.processes import all_pids, identify
 from orch_proto import types_pb2
 
+pytestmark = pytest.mark.slow
+
 REPLICAS = 6
 MARK = "orch-kill-test"
 

@@ -18,6 +18,8 @@ from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
 from orch_proto import objects_pb2, types_pb2
 
+pytestmark = pytest.mark.slow
+
 WEB = r"""
 services:
   web:

@@ -23,6 +23,8 @@ from orch_cli.playground.delay_line import tap_name
 from orch_cli.playground.processes import in_network_namespace
 from orch_proto import types_pb2
 
+pytestmark = pytest.mark.slow
+
 PORT = 9000
 
 

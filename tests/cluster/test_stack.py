@@ -13,6 +13,8 @@ import pytest
 from cluster.playground_driver import ORCH, Playground, task_processes, wait_for
 from orch_proto import types_pb2
 
+pytestmark = pytest.mark.slow
+
 # A shell that ends at once when it is told to stop.
 QUICK_STOP = 'trap "exit 0" TERM; while :; do sleep 3600 & wait $!; done'
 

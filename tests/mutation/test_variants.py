@@ -7,6 +7,8 @@ import pytest
 from mutation.patching import RULES, first_failure, patched_source
 from mutation.variants import ALL, NAMED, Variant
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("variant", ALL, ids=lambda variant: variant.name)
 def test_the_variant_still_fits_the_source(variant: Variant) -> None:
@@ -20,7 +22,6 @@ def test_there_are_as_many_as_promised() -> None:
     assert len(NAMED) == 26
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("variant", ALL, ids=lambda variant: variant.name)
 def test_a_rule_catches_the_variant(variant: Variant, tmp_path: Path) -> None:
@@ -28,7 +29,6 @@ def test_a_rule_catches_the_variant(variant: Variant, tmp_path: Path) -> None:
     assert first_failure(variant, tmp_path, RULES, timeout_s=120) is not None
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_the_core_as_it_is_passes_in_the_copy(tmp_path: Path) -> None:
     """Without a bug nothing fails there, so that a failure is the bug's."""

@@ -25,7 +25,7 @@ from orch_agent.images.merged import MergedTree, Node
 from orch_agent.images.model import ImageInfo
 from orch_agent.images.store import ImageStore
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")]
 
 
 class NoRunner:

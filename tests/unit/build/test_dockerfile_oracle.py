@@ -12,9 +12,12 @@ from orch_agent.build.errors import DockerfileError
 from orch_agent.build.parser import INSTRUCTIONS, Dockerfile, Instruction, parse
 from unit.build.buildkit_oracle import Oracle, oracle
 
-pytestmark = pytest.mark.skipif(
-    importlib.util.find_spec("dockerfile") is None, reason="needs the package dockerfile (BuildKit's parser)"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        importlib.util.find_spec("dockerfile") is None, reason="needs the package dockerfile (BuildKit's parser)"
+    ),
+]
 
 _COMPARED = ("RUN", "CMD", "ENTRYPOINT", "COPY", "ADD", "USER", "WORKDIR", "EXPOSE", "VOLUME", "FROM", "ARG")
 _PIECE = st.sampled_from(

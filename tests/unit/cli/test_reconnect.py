@@ -20,6 +20,8 @@ from orch_rpc.errors import OutcomeUnknown
 from unit.cli.fake_control import FakeControl, serving
 from unit.cli.test_commands import all_run, run
 
+pytestmark = pytest.mark.slow
+
 
 class Freezing(FakeControl):
     """A manager that stops answering after its first snapshot, or in its first removal."""

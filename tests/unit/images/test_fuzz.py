@@ -19,6 +19,8 @@ from orch_agent.images.extract import Extractor
 from orch_agent.images.limits import UnpackLimits
 from orch_agent.images.tarstream import TarStream
 
+pytestmark = pytest.mark.slow
+
 _LIMITS = UnpackLimits(entries=50, unpacked_bytes=100_000)
 _NAMES = ["a", "b", "..", ".", "", "dir", "link", ".wh.a", ".wh..wh..opq", "etc", "secret", "a" * 120, "\u00e9"]
 _PATH = st.lists(st.sampled_from(_NAMES), min_size=1, max_size=4).map("/".join)

@@ -19,7 +19,10 @@ from orch_agent.images.saving import Saving
 from orch_agent.images.store import ImageStore
 from unit.images.archives import config_of, docker_save, entry, folder, oci_layout, tar
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root"),
+]
 BASE = tar(folder("bin"), entry("bin/tool", b"tool", mode=0o755))
 TOP = tar(entry("etc/conf", b"conf"), entry("bin/.wh.tool"))
 

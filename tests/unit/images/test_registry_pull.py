@@ -34,6 +34,8 @@ from orch_agent.images.store import ImageStore
 from unit.images.archives import OCI_INDEX, config_of, digest, entry, folder, tar
 from unit.images.registries import DOCKER_MANIFEST, DOCKER_REGISTRY, BadRegistry, Content, RealRegistry, image, index
 
+pytestmark = pytest.mark.slow
+
 needs_registry = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 NONE = Settings()
 

@@ -16,6 +16,8 @@ from orch_agent.images.store import ImageStore
 from unit.images.archives import ARCHITECTURE, docker_save, entry, folder, tar
 from unit.images.registries import DOCKER_REGISTRY, BadRegistry, RealRegistry, image
 
+pytestmark = pytest.mark.slow
+
 NONE = Settings()
 needs_registry = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 

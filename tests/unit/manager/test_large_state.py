@@ -23,6 +23,8 @@ from orch_rpc.errors import InvalidArgument, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
 from unit.manager.test_manager_process import attached, with_manager
 
+pytestmark = pytest.mark.slow
+
 
 def with_configs(count: int) -> StackSpec:
     spec = web_stack(0)

@@ -17,6 +17,8 @@ from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
 from simulation.wire_agent import ManagerProcess, WireAgent, web_stack
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def attached(manager: ManagerProcess) -> AsyncIterator[WireAgent]:

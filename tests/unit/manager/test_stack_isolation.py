@@ -18,6 +18,8 @@ from orch_rpc.errors import PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
 from unit.manager.test_manager_process import attached, with_manager
 
+pytestmark = pytest.mark.slow
+
 OWNER, OUTSIDER = (act_as("dave", UserRole.DEPLOY, prefix) for prefix in ("shop", "blog"))
 READER = act_as("rita", UserRole.READ)
 

@@ -14,7 +14,7 @@ from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, rpc_errors
 from unit.managers.manager_cluster import ManagerNode, managers, told
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
 
 
 async def update(node: ManagerNode, spec: ClusterSpec) -> Cluster:

@@ -14,7 +14,7 @@ from orch_manager.health import CONTROL
 from orch_rpc.channels import unix_channel
 from unit.managers.manager_cluster import ManagerNode, managers, until
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 

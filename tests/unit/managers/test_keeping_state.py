@@ -23,7 +23,7 @@ from orch_rpc.backups import read_backup, write_part
 from orch_rpc.errors import InvalidArgument, rpc_errors
 from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, told, until
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 
 async def make_backup(node: ManagerNode, file: Path) -> None:

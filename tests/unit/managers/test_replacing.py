@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import OrchError, OutcomeUnknown
 from unit.managers.manager_cluster import ManagerCluster, ManagerNode, managers, until
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 class Writer:

@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from unit.managers.manager_cluster import ManagerNode, managers, remove, told, until, write
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 
 def test_any_manager_takes_writes_and_serves_reads(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from orch_raft.log.keys import Keyring
 from orch_raft.log.records import Entry, EntryKind, HardState, ReceivedMark
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path("/log")
 KEYS = Keyring.generate()
 OPTIONS = EngineOptions(max_proposal_bytes=2048, max_batch_bytes=4096, max_batch_entries=8, segment_bytes=12 * 1024)

@@ -7,10 +7,14 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member
 from orch_raft.storage import found_cluster
 from unit.raft.counting_machine import CountingMachine
+
+pytestmark = pytest.mark.slow
 
 KILLS = 12
 MEMBER = Member(1, "node-1")

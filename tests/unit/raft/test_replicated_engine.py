@@ -19,6 +19,8 @@ from orch_rpc import logs
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.memory_network import MemoryNetwork, MemoryTransport
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 20.0
 OPTIONS = EngineOptions(
     max_proposal_bytes=4096,

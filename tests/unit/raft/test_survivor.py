@@ -14,6 +14,8 @@ from orch_raft.storage import found_cluster
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.test_replicated_engine import OPTIONS, TIMEOUT_S, Cluster
 
+pytestmark = pytest.mark.slow
+
 MEMBER = Member(5, "node-5", "192.0.2.5:2377")
 
 

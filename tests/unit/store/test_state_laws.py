@@ -21,6 +21,8 @@ from orch_raft.limits import EngineOptions
 from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, service, task
 
+pytestmark = pytest.mark.slow
+
 IDS = st.sampled_from(["a", "b", "c", "d"])
 NAMES = st.sampled_from(["", "web", "db"])
 NODES = st.sampled_from(["", "n1", "n2"])

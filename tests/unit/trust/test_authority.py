@@ -38,6 +38,8 @@ from orch_rpc.tokens import parse_token
 from unit.trust.real_manager import FOUNDER, RealManager, with_manager
 from unit.trust.servers import DAY_MS, TestCluster, serving, store_with
 
+pytestmark = pytest.mark.slow
+
 
 async def join(manager: RealManager, token: str, hostname: str = "two", previous: Identity | None = None) -> Joined:
     return await node_certificates.join(manager.address, token, hostname=hostname, previous=previous)

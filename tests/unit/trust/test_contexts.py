@@ -18,6 +18,8 @@ from unit.cli.fake_control import orch
 from unit.trust.real_manager import RealManager, with_manager
 from unit.trust.servers import DAY_MS, TestCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def config_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
