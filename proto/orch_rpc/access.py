@@ -125,7 +125,7 @@ _NODE_RELAYS: Final = {
     "image_import": Callers.DEPLOYERS,
     "image_load": Callers.DEPLOYERS,
     "image_pull": Callers.DEPLOYERS,
-    "image_push": Callers.DEPLOYERS,
+    "image_push": Callers.UNLIMITED_DEPLOYERS,  # it uses the logins of the cluster or the node
     "image_save": Callers.UNLIMITED_DEPLOYERS,
     "image_prune": Callers.UNLIMITED_DEPLOYERS,
     "registry_check": Callers.DEPLOYERS,

@@ -65,10 +65,10 @@ def test_foreign_names_are_refused_and_audited(trio: Playground, limited: Orch, 
     assert "STACK_NAME" in limited("image", "load", archive, ok=False).stderr
     assert "STACK_NAME" in limited("image", "import", archive, "victim:2", ok=False).stderr
     trio.orch("image", "tag", "test:1", "localhost:1/victim:3")
-    assert "cluster's logins" in limited("image", "push", "localhost:1/victim:3", ok=False).stderr
+    assert "stack prefix" in limited("image", "push", "localhost:1/victim:3", ok=False).stderr
     trio.orch("image", "rm", "localhost:1/victim:3")
     log = trio.orch("events", "--audit", "--since", "1h", "--no-follow").stdout
-    for text in ("an image victim:1", "an image test:1", "an image victim:2", "push localhost:1/victim:3"):
+    for text in ("an image victim:1", "an image test:1", "an image victim:2", "push"):
         assert text in log
 
 

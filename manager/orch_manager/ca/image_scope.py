@@ -17,7 +17,7 @@ def confine_image_call(reader: Reader, prefix: str, call: RelayCall) -> None:
     """Checks the names in a call, and attaches the scope by which the node checks those in archives and builds.
 
     Raises:
-        PermissionDenied: the call assigns a name outside the scope, or pushes to a registry.
+        PermissionDenied: the call assigns a name outside the scope.
     """
     call.stack_prefix = prefix
     call.ClearField("reserved_images")
@@ -25,12 +25,6 @@ def confine_image_call(reader: Reader, prefix: str, call: RelayCall) -> None:
         return
     scope = ImageScope(prefix, _used_by_others(reader, prefix))
     call.reserved_images.extend(scope.reserved)
-    if call.HasField("image_push"):
-        raise PermissionDenied(
-            f"cannot push {call.image_push.reference}",
-            f"nodes push with the cluster's logins, and you are limited to stacks that begin with {prefix!r}",
-            "deploy the image without a registry, or ask an admin to push it",
-        )
     name = call.image_import.reference or call.image_fetch.reference
     if name and (refusal := scope.refusal(name)):
         raise PermissionDenied(*refusal)

@@ -22,11 +22,11 @@ from unit.trust.test_authorization import Bench, with_bench
 CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
 FOR_LIMITED = {
-    "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_push", "registry_check",
+    "image_build", "image_fetch", "image_import", "image_load", "image_pull", "registry_check",
 }  # fmt: skip
 FOR_UNLIMITED = {
-    "image_prune", "image_remove", "image_resolve", "image_save", "image_tag", "network_examine", "ports_try",
-    "volume_remove",
+    "image_prune", "image_remove", "image_resolve", "image_push", "image_save", "image_tag", "network_examine",
+    "ports_try", "volume_remove",
 }  # fmt: skip
 EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
