@@ -8,6 +8,7 @@ from orch_manager.store.tables import Reader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Service, Stack, Task
 from orch_proto.specs_pb2 import Quota, TaskSpec
+from orch_proto.stack_prefix import prefix_covers
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,7 @@ def owner_name(reader: Reader, item: Service | Task) -> str:
 def has_memory_quota(reader: Reader, service: Service) -> bool:
     """Whether any quota limits the memory of a service."""
     limiting = (quota for quota in all_quotas(reader) if quota.HasField("memory_bytes"))
-    return any(owner_name(reader, service).startswith(quota.prefix) for quota in limiting)
+    return any(prefix_covers(quota.prefix, owner_name(reader, service)) for quota in limiting)
 
 
 def charged_memory_bytes(spec: TaskSpec) -> int:

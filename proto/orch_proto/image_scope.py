@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from orch_proto.registries import DEFAULT_REGISTRY
+from orch_proto.stack_prefix import covered_stacks, prefix_covers
 
 
 def repository_of(reference: str) -> str:
@@ -22,7 +23,7 @@ class ImageScope:
     """The image names of a caller.
 
     A limited user owns names of the form `STACK_NAME`, which is also what a stack file's builds get by default. The
-    prefix alone would not do: `red` would cover `redis` and `red.example/web`, which others expect from a registry.
+    prefix alone would not do: `red` would cover `red-cache` and `red.example/web`, which others expect from a registry.
 
     Attributes:
         prefix: the caller's stack prefix; empty for a caller without limits.
@@ -39,8 +40,8 @@ class ImageScope:
         what, name, stack = f"cannot name an image {reference}", repository_of(reference), self.prefix.rstrip("_")
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
-        if "/" in name or not name.startswith(self.prefix) or "_" not in name[len(stack) :]:
-            why = f"other stacks could run it, and you are limited to stacks that begin with {self.prefix!r}"
+        if "/" in name or not prefix_covers(self.prefix, name) or "_" not in name[len(stack) :]:
+            why = f"other stacks could run it, and you are limited to stacks named {covered_stacks(self.prefix)}"
             return what, why, f"use a name of the form STACK_NAME, such as {stack}{'a' * stack.endswith('-')}_web:1"
         if name in self.reserved:
             return what, "a service outside your stacks uses that image", "choose another name, or ask an admin"

@@ -90,7 +90,9 @@ async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
 async def test_concurrent_deploys(cluster: QuotaCluster) -> None:
     """Of several simultaneous deploys that each fit alone, only one succeeds."""
     await cluster.set_quota(tasks=3)
-    deploys = (cluster.apply(stack(service("web", 2, stack=name), name=name)) for name in ("shop1", "shop2", "shop3"))
+    deploys = (
+        cluster.apply(stack(service("web", 2, stack=name), name=name)) for name in ("shop-1", "shop-2", "shop-3")
+    )
     results = await asyncio.gather(*deploys, return_exceptions=True)
     assert sum(isinstance(each, PolicyRefusal) for each in results) == 2
     assert len(await cluster.settled()) == 2
@@ -162,11 +164,11 @@ async def test_volume_claims_are_bounded(cluster: QuotaCluster) -> None:
     await cluster.set_quota(tasks=10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(defaults, "QUOTA_CLAIMS_BYTES", 30)
-        for name in ("shop1", "shop2", "blog"):
+        for name in ("shop-1", "shop-2", "blog"):
             spec = service("db", 1, stack=name)
             spec.task.placement.constraints.append("node.id==node0")
             spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source=f"{name}_data", target="/data")
             await cluster.apply(stack(spec, name=name))
             await cluster.settled()
     claims = [claim.volume for node in cluster.store.all(Node) for claim in node.volume_claims]
-    assert claims == ["shop1_data", "blog_data"]
+    assert claims == ["shop-1_data", "blog_data"]

@@ -124,7 +124,12 @@ def _configure_user(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("action", choices=("add",), metavar="add", help="make a certificate")
     parser.add_argument("name", metavar="NAME", help="of the user; stands in the audit log")
     parser.add_argument("--role", choices=("admin", "deploy", "read"), required=True, help="what the user may do")
-    parser.add_argument("--stack-prefix", default="", metavar="PREFIX", help="deploy only: stacks that begin so")
+    parser.add_argument(
+        "--stack-prefix",
+        default="",
+        metavar="PREFIX",
+        help="deploy only: limit to the stacks PREFIX, PREFIX-* and PREFIX_*",
+    )
     parser.add_argument(
         "--lifetime", default="30d", metavar="DURATION", help="30d by default; it cannot be called back"
     )

@@ -10,6 +10,7 @@ from orch_proto.image_mounts import all_images
 from orch_proto.image_scope import ImageScope, repository_of
 from orch_proto.node_pb2 import RelayCall
 from orch_proto.objects_pb2 import Service
+from orch_proto.stack_prefix import prefix_covers
 from orch_rpc.errors import PermissionDenied
 
 
@@ -36,4 +37,4 @@ def confine_image_call(reader: Reader, prefix: str, call: RelayCall) -> None:
 def _used_by_others(reader: Reader, prefix: str) -> tuple[str, ...]:
     others = (service for service in reader.all(Service) if not owns(reader, prefix, service))
     names = {repository_of(each.image) for service in others for each in all_images(service.spec.task.container)}
-    return tuple(sorted(name for name in names if name.startswith(prefix)))
+    return tuple(sorted(name for name in names if prefix_covers(prefix, name)))

@@ -7,28 +7,25 @@ without a stack is judged by its own name.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 from orch_manager.control.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Stack, Task, Volume
+from orch_proto.objects_pb2 import Cluster, Node, Secret, Stack, Task, Volume
 from orch_proto.registries import is_cluster_login
+from orch_proto.stack_prefix import covered_stacks, prefix_covers
 from orch_proto.volume_drivers import ANONYMOUS_PREFIX
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import PermissionDenied
-
-#: The network that every service may join.
-SHARED_NETWORK: Final = "ingress"
 
 
 def out_of_scope(prefix: str, what: str) -> PermissionDenied:
     """Returns the error for something that is outside a prefix."""
     return PermissionDenied(
         f"cannot access {what}",
-        f"it is not part of your stacks: you may use stacks whose names begin with {prefix!r} only",
+        f"it is not part of your stacks: you are limited to stacks named {covered_stacks(prefix)}",
         "use one of your own, or ask an admin for a certificate without the limit",
     )
 
@@ -39,7 +36,7 @@ def owns(reader: Reader, prefix: str, item: StoreObject) -> bool:
         return False
     stack = item if isinstance(item, Stack) else reader.get(Stack, item.stack_id)
     if stack is not None:
-        return stack.annotations.name.startswith(prefix)
+        return prefix_covers(prefix, stack.annotations.name)
     return _covers(reader, prefix, type(item), name_of(item))
 
 
@@ -51,24 +48,17 @@ def owns_name(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
 
 
 def _covers(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
-    if (kind is Network and name == SHARED_NETWORK) or (kind is Secret and is_cluster_login(name)):
+    if kind is Secret and is_cluster_login(name):
         return False
     if kind is Volume and name.startswith(ANONYMOUS_PREFIX):
         return False
     # The prefix "team_a" does not cover the stack "team", whose volume "a_data" is named "team_a_data".
     enclosing = (prefix[:index] for index, character in enumerate(prefix) if character == "_")
-    return name.startswith(prefix) and not any(reader.find(Stack, name=each) for each in enclosing)
-
-
-def is_shared(item: StoreObject) -> bool:
-    """Whether an object serves all stacks and belongs to none."""
-    if isinstance(item, Network):
-        return name_of(item) == SHARED_NETWORK and not item.stack_id
-    return isinstance(item, Cluster | Node)
+    return prefix_covers(prefix, name) and not any(reader.find(Stack, name=each) for each in enclosing)
 
 
 def _is_visible(reader: Reader, prefix: str, item: StoreObject) -> bool:
-    return not prefix or is_shared(item) or owns(reader, prefix, item)
+    return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
 
 
 def require_visible(reader: Reader, item: StoreObject) -> None:

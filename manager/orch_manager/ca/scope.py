@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from orch_manager import tasks as states
 from orch_manager.allocator.planning import cluster_range_check
-from orch_manager.ca.ownership import SHARED_NETWORK, is_shared, out_of_scope, owns, owns_name
+from orch_manager.ca.ownership import out_of_scope, owns, owns_name
 from orch_manager.control.log_targets import find_target
 from orch_manager.control.queries import kind_of, label_of, name_of, resolve
 from orch_manager.labels import NAMESPACE_LABEL
@@ -26,6 +26,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.privileges import APPARMOR_PROFILE
+from orch_proto.published_ports import PortIndex, place_of
 from orch_proto.specs_pb2 import (
     ConfigSpec,
     ContainerSpec,
@@ -36,6 +37,7 @@ from orch_proto.specs_pb2 import (
     TaskSpec,
     VolumeSpec,
 )
+from orch_proto.stack_prefix import prefix_covers
 from orch_proto.types_pb2 import MountType
 from orch_proto.volume_drivers import ANONYMOUS_PREFIX, file_system_of, is_local_driver
 from orch_rpc.authorization import current_call
@@ -123,12 +125,11 @@ class StackScope:
             self._definition(prefix, each)
         self._require_names(prefix, Secret, spec.external_secrets)
         self._require_names(prefix, Config, spec.external_configs)
-        self._require_names(prefix, Network, (each for each in spec.external_networks if not self._is_shared(each)))
+        self._require_names(prefix, Network, spec.external_networks)
         self._check_networks(prefix, spec.networks)
         for volume in spec.volumes:
             _check_volume(prefix, volume)
-        for service in spec.services:
-            self._service(prefix, service)
+        self._services(prefix, spec.services)
 
     def _create(self, prefix: str, request: control.CreateRequest) -> None:
         word = request.spec.WhichOneof("spec") or ""
@@ -137,7 +138,7 @@ class StackScope:
         _check_volume(prefix, request.spec.volume)
         self._check_networks(prefix, [request.spec.network])
         if isinstance(spec, ServiceSpec):
-            self._service(prefix, spec)
+            self._services(prefix, [spec])
 
     def _update(self, prefix: str, request: control.UpdateRequest) -> None:
         present = resolve(self._reader, kind_of(request.kind), request.id)
@@ -147,11 +148,11 @@ class StackScope:
             self._definition(prefix, getattr(request.spec, word), present_name=name_of(present))
         if request.rollback and isinstance(present, Service):
             # An admin may have deployed the previous version with rights that were since withdrawn.
-            self._service(prefix, present.previous_spec)
+            self._services(prefix, [present.previous_spec])
         _check_volume(prefix, request.spec.volume)
         self._check_networks(prefix, [request.spec.network])
         if request.spec.WhichOneof("spec") == "service":
-            self._service(prefix, request.spec.service)
+            self._services(prefix, [request.spec.service])
 
     def _remove(self, prefix: str, request: control.RemoveRequest) -> None:
         self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.reference))
@@ -193,9 +194,6 @@ class StackScope:
             if not owns_name(self._reader, prefix, kind, name):
                 raise out_of_scope(prefix, f"{label_of(kind)} {name}")
 
-    def _is_shared(self, network: str) -> bool:
-        return network == SHARED_NETWORK and all(map(is_shared, self._reader.find(Network, name=network)))
-
     def _definition(self, prefix: str, spec: Any, *, present_name: str | None = None) -> None:
         """Checks the name and labels that a specification gives to an object."""
         kind, name = _KINDS.get(type(spec)), spec.annotations.name
@@ -213,8 +211,7 @@ class StackScope:
                 item = resolve(self._reader, kind, reference)
             except NotFound:
                 continue  # the same request defines it, or the handler refuses it
-            if not is_shared(item):
-                self._require_object(prefix, item)
+            self._require_object(prefix, item)
 
     def _volume_source(self, prefix: str, source: str) -> None:
         """Checks the volume of a mount. A placeholder can expand to anything, so every possible volume counts."""
@@ -257,9 +254,32 @@ class StackScope:
                     "leave out the subnet, or ask an admin to deploy it",
                 )
 
-    def _service(self, prefix: str, spec: ServiceSpec) -> None:
-        self._require_names(prefix, Service, (each.service for each in spec.depends_on))
-        self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
+    def _services(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
+        for spec in specs:
+            self._require_names(prefix, Service, (each.service for each in spec.depends_on))
+            self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
+        self._check_ports(prefix, specs)
+
+    def _check_ports(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
+        """Refuses other stacks' ports. In host mode, a waiting task would take one over when its owner restarts."""
+        if not any(spec.endpoint.ports for spec in specs):
+            return
+        foreign, present = PortIndex(), set()
+        for service in self._reader.all(Service):
+            is_own = owns(self._reader, prefix, service)
+            for port in (*service.endpoint.ports, *service.spec.endpoint.ports):
+                if is_own:
+                    present.add((name_of(service), place_of(port)))
+                elif port.published_port:
+                    foreign.add(place_of(port), service.id)
+        for spec in specs:
+            for port in spec.endpoint.ports:
+                if (spec.annotations.name, place_of(port)) not in present and any(foreign.clashes(place_of(port))):
+                    raise PermissionDenied(
+                        f"cannot deploy service {spec.annotations.name}",
+                        f"port {port.published_port} is published by a service outside your stacks",
+                        "publish another port",
+                    )
 
     def _task(self, prefix: str, spec: TaskSpec, failure: str) -> None:
         container = spec.container
@@ -334,5 +354,5 @@ def _powers(container: ContainerSpec) -> Iterable[str]:
 
 
 def _require(prefix: str, what: str, name: str) -> None:
-    if not name.startswith(prefix):
+    if not prefix_covers(prefix, name):
         raise out_of_scope(prefix, what)

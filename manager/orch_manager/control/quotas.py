@@ -13,6 +13,7 @@ from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.modes import concurrent_tasks, is_global
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
+from orch_proto.stack_prefix import prefix_covers
 from orch_rpc.callers import STACK_PREFIX
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PolicyRefusal
 
@@ -34,7 +35,7 @@ def check_quotas(reader: Reader, changed: Iterable[StoreObject], what: str, *, s
     """
     services = [item for item in changed if isinstance(item, Service)]
     for quota in all_quotas(reader):
-        new = {each.id: each for each in services if (stack or owner_name(reader, each)).startswith(quota.prefix)}
+        new = {each.id: each for each in services if prefix_covers(quota.prefix, stack or owner_name(reader, each))}
         if not new:
             continue
         if why := _missing_limits(quota, new.values()):
@@ -69,14 +70,14 @@ def quota_usage(reader: Reader, caller_prefix: str) -> list[QuotaUsage]:
     """Returns the usage of the quotas that can affect stacks with this prefix."""
     found = []
     for quota in all_quotas(reader):
-        if quota.prefix.startswith(caller_prefix) or caller_prefix.startswith(quota.prefix):
+        if prefix_covers(caller_prefix, quota.prefix) or prefix_covers(quota.prefix, caller_prefix):
             used = _requested(reader, _covered(reader, quota).values())
             found.append(QuotaUsage(quota=quota, tasks=used.tasks, memory_bytes=min(used.memory_bytes, _UINT64_MAX)))
     return found
 
 
 def _covered(reader: Reader, quota: Quota) -> dict[str, Service]:
-    return {each.id: each for each in reader.all(Service) if owner_name(reader, each).startswith(quota.prefix)}
+    return {each.id: each for each in reader.all(Service) if prefix_covers(quota.prefix, owner_name(reader, each))}
 
 
 def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:

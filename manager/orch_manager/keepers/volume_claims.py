@@ -15,6 +15,7 @@ from orch_manager.workspace import Workspace
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task, VolumeClaim
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_proto.stack_prefix import prefix_covers
 from orch_rpc import logs
 
 _log = logs.get("volumes")
@@ -122,11 +123,11 @@ def _fitting_claims(
     # By prefix of the service name. The empty prefix stands for the whole node.
     free_bytes = dict.fromkeys(prefixes, defaults.QUOTA_CLAIMS_BYTES) | {"": defaults.NODE_CLAIMS_BYTES}
     for prefix in free_bytes:
-        free_bytes[prefix] -= sum(size for name, size in by_service.items() if name.startswith(prefix))
+        free_bytes[prefix] -= sum(size for name, size in by_service.items() if prefix_covers(prefix, name))
     fitting, refused = [], set()
     for volume, name, slot in added:
         claim = VolumeClaim(volume=volume, service_name=name, slot=slot)
-        shares = {prefix: free for prefix, free in free_bytes.items() if name.startswith(prefix)}
+        shares = {prefix: free for prefix, free in free_bytes.items() if prefix_covers(prefix, name)}
         if claim.ByteSize() > min(*shares.values(), defaults.SERVICE_CLAIMS_BYTES - by_service[name]):
             refused.add(name)
             continue

@@ -15,6 +15,7 @@ from orch_manager.store.tables import Reader
 from orch_proto.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import Quota
+from orch_proto.stack_prefix import prefix_covers
 
 
 class _Account:
@@ -57,11 +58,11 @@ def within_quotas(reader: Reader, pending: Sequence[Task]) -> tuple[Sequence[Tas
     if not (quotas := all_quotas(reader)):
         return pending, []
     owners = {owner_name(reader, task) for task in pending}
-    accounts = [_Account(quota) for quota in quotas if any(name.startswith(quota.prefix) for name in owners)]
+    accounts = [_Account(quota) for quota in quotas if any(prefix_covers(quota.prefix, name) for name in owners)]
 
     def accounts_of(task: Task) -> list[_Account]:
         name = owner_name(reader, task)
-        return [account for account in accounts if name.startswith(account.quota.prefix)]
+        return [account for account in accounts if prefix_covers(account.quota.prefix, name)]
 
     for task in reader.all(Task) if accounts else ():
         if states.holds_resources(task) and states.node_is_up(reader.get(Node, task.node_id)):

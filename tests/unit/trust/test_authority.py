@@ -438,7 +438,7 @@ def test_people_get_certificates_with_a_role(tmp_path: Path) -> None:
             request.spec.secret.data = b"x"
             assert (await api.Create(request)).object.secret.id
             request.spec.secret.annotations.name = "blog_key"
-            with pytest.raises(PermissionDenied, match="begin with 'shop' only"), rpc_errors("create"):
+            with pytest.raises(PermissionDenied, match="stacks named shop, "), rpc_errors("create"):
                 await api.Create(request)
             with pytest.raises(PermissionDenied, match=r"user dave \(deploy, stacks shop\*\)"), rpc_errors("token"):
                 async with manager.as_identity(deployer) as (authority, _):

@@ -55,17 +55,16 @@ def apply_request(name: str = "shop", *services: ServiceSpec, **fields: list[str
 
 
 def test_its_own_stack_may_be_deployed_changed_and_removed(scope: StackScope) -> None:
-    """Everything of a stack with the prefix is the user's, its own secrets and volumes and the ingress network too."""
+    """Everything of a stack with the prefix is the user's, its own secrets and volumes too."""
 
     def own(spec: ServiceSpec) -> None:
         spec.task.container.secrets.add(secret_name="shop_key")
         spec.task.networks.add(target="shop_net")
-        spec.task.networks.add(target="ingress")
         spec.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
         spec.task.container.namespaces.network = "private"
 
     scope(LIMITED, "Control/ApplyStack", apply_request("shop", service(change=own)))
-    scope(LIMITED, "Control/ApplyStack", apply_request("shop2", service("shop2_web")))
+    scope(LIMITED, "Control/ApplyStack", apply_request("shop-2", service("shop-2_web")))
     scope(LIMITED, "Control/RemoveStack", control.RemoveStackRequest(name="shop"))
     scale = control.ScaleServicesRequest(scales=[control.ServiceScale(service="shop_web", replicas=2)])
     scope(LIMITED, "Control/ScaleServices", scale)
@@ -163,7 +162,7 @@ def test_a_limited_user_cannot_unblock_cloud_metadata() -> None:
 def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
     """Exec into another stack is denied."""
     scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))
-    with pytest.raises(PermissionDenied, match="begin with 'shop' only"):
+    with pytest.raises(PermissionDenied, match="stacks named shop, "):
         scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="blog_web")))
 
 
@@ -216,21 +215,21 @@ def state_with(*items: tuple[Any, str, str]) -> State:
         ("shop", 'shop_{{index .Service.Labels "x"}}'),
         ("shop", "{{.Service.Name}}"),
         ("bank_", "bank_data"),
-        ("a", "anon-task-0badf00d"),
-        ("a", 'a{{index .Service.Labels "x"}}'),
+        ("anon", "anon-task-0badf00d"),
+        ("anon", 'anon-{{index .Service.Labels "x"}}'),
     ],
 )
 def test_a_matching_name_does_not_open_a_foreign_volume(prefix: str, source: str) -> None:
     """Custom names, placeholders, a stack shorter than the prefix and anonymous volumes lead to no foreign data."""
     request = control.CreateRequest()
-    request.spec.service.annotations.name = f"{prefix}web"
+    request.spec.service.annotations.name = f"{prefix}-web"
     request.spec.service.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source=source)
-    scope = StackScope(state_with((Volume, "shop_orders", "bank"), (Service, f"{prefix}web", f"{prefix}1")))
+    scope = StackScope(state_with((Volume, "shop_orders", "bank"), (Service, f"{prefix}-web", f"{prefix}-1")))
     with pytest.raises(PermissionDenied, match="cannot access volume"):
         scope(replace(LIMITED, stack_prefix=prefix), "Control/Create", request)
 
 
-@pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress"), ("log", "login.docker.io")])
+@pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress"), ("login", "login.docker.io")])
 def test_a_matching_name_does_not_open_a_foreign_secret(prefix: str, name: str) -> None:
     """Another stack's secret and the cluster's registry login can be neither used, defined nor removed."""
     state = state_with((Secret, "shop_key", "bank"), (Secret, "ingress", ""), (Secret, "login.docker.io", ""))

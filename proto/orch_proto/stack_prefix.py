@@ -1,0 +1,22 @@
+"""Which names a stack prefix covers. Roles, quotas and image names share this rule."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_SEPARATORS: Final = ("-", "_", ".")
+
+
+def prefix_covers(prefix: str, name: str) -> bool:
+    """Returns whether a name starts with a prefix that ends at a word boundary.
+
+    `shop` covers `shop`, `shop-test` and `shop_web`, but not `shopping` or `shop2`. The empty prefix covers all names.
+    """
+    if not name.startswith(prefix):
+        return False
+    return prefix in ("", name) or prefix.endswith(_SEPARATORS) or name[len(prefix)] in _SEPARATORS
+
+
+def covered_stacks(prefix: str) -> str:
+    """Returns the patterns of the stack names that a prefix covers, for messages."""
+    return f"{prefix}*" if prefix.endswith(_SEPARATORS) else f"{prefix}, {prefix}-* or {prefix}_*"

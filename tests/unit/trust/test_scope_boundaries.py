@@ -1,0 +1,83 @@
+"""A limited user cannot reach another stack through a similar name, a network, a port or a registry login."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+
+import pytest
+
+from orch_agent.registry_logins import login_of
+from orch_manager.ca.scope import StackScope
+from orch_manager.control.quotas import quota_usage
+from orch_proto import control_pb2 as control
+from orch_proto.image_scope import ImageScope
+from orch_proto.node_pb2 import RegistryLogin
+from orch_proto.objects_pb2 import Cluster, Network, Secret, Service
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
+from orch_rpc.errors import PermissionDenied
+from unit.trust.test_scope import LIMITED, apply_request, service, state_with
+
+
+@pytest.mark.parametrize(
+    ("prefix", "stack", "is_covered"),
+    [
+        ("shop", "shop", True),
+        ("shop", "shop-test", True),
+        ("shop-", "shop-test", True),
+        ("shop", "shopping", False),
+        ("team1", "team10", False),
+    ],
+)
+def test_a_prefix_matches_whole_words(prefix: str, stack: str, *, is_covered: bool) -> None:
+    """Stacks, their objects, volumes, images and quotas all follow the same rule."""
+    state, cluster = state_with((Service, f"{stack}_web", stack)), Cluster(id="cluster")
+    create = control.CreateRequest(spec=control.Spec(service=service(f"{prefix}_new")))
+    create.spec.service.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"{stack}_data")
+    for method, request in (
+        ("RemoveStack", control.RemoveStackRequest(name=stack)),
+        ("Logs", control.LogsRequest(targets=[f"{stack}_web"])),
+        ("Create", create),
+    ):
+        with nullcontext() if is_covered else pytest.raises(PermissionDenied):
+            StackScope(state)(replace(LIMITED, stack_prefix=prefix), f"Control/{method}", request)
+    assert (ImageScope(prefix).refusal(f"{stack}_web") is None) == is_covered
+    cluster.spec.quotas.add(prefix=prefix)
+    state.put(cluster)
+    state.all(Service)[0].spec.mode.replicated.replicas = 1
+    assert [usage.tasks for usage in quota_usage(state, "")] == [int(is_covered)]
+
+
+def test_a_network_named_ingress_is_not_public() -> None:
+    """Joining an admin's proxy network would expose its services, and an alias would capture their traffic."""
+    scope, spec = StackScope(state_with((Network, "ingress", ""))), service()
+    spec.task.networks.add(target="ingress", aliases=["bank_web"])
+    with pytest.raises(PermissionDenied, match="ingress"):
+        scope(LIMITED, "Control/Create", control.CreateRequest(spec=control.Spec(service=spec)))
+    with pytest.raises(PermissionDenied, match="ingress"):
+        scope(LIMITED, "Control/ApplyStack", apply_request(external_networks=["ingress"]))
+
+
+@pytest.mark.parametrize(
+    ("owners", "is_allowed"), [(["bank_web"], False), (["shop_other"], True), (["bank_web", "shop_web"], True)]
+)
+def test_a_host_port_of_another_stack_cannot_be_taken(owners: list[str], *, is_allowed: bool) -> None:
+    """A waiting task would get the port when its owner restarts. A service keeps a port that it already has."""
+    state, spec = state_with(), service()
+    spec.endpoint.ports.add(published_port=443, target_port=443, mode=PUBLISH_MODE_HOST)
+    for name in owners:
+        owner = Service(id=name, spec=spec)
+        owner.spec.annotations.name = name
+        state.put(owner)
+    with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match="port 443"):
+        StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", spec))
+
+
+def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:
+    """A limited user can create such a secret, and a node must not pull other stacks' images with it."""
+    secrets = [Secret(), Secret()]
+    for index, name in enumerate(("login.docker.io", "shop_login.docker.io")):
+        secret = secrets[index]
+        secret.meta.version_index, secret.spec.annotations.name, secret.spec.registry = index, name, "docker.io"
+        secret.spec.data = RegistryLogin(username=name).SerializeToString()
+    assert login_of("bank/web", "bank", secrets) == RegistryLogin(username="login.docker.io")
