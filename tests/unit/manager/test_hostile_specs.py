@@ -45,7 +45,7 @@ def test_volume_claims_always_fit_into_a_transaction(services: int) -> None:
         for number in range(70):
             task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"{number:0250}")
         recorder.observe(Task, task.id, None, task)
-    claims = recorder._updated_claims(Node(id="n", volume_claims=[existing]), set(), list(recorder._pending))
+    claims = recorder._updated_claims(Node(id="n", volume_claims=[existing]), set(), list(recorder._pending), ())
     assert Node(volume_claims=claims).ByteSize() < defaults.ENTRY_BYTES // (20 if services == 1 else 4)
     assert existing in claims
 
