@@ -217,10 +217,12 @@ class FailoverChannel:
         return invoke
 
     def stream_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """See `grpc.aio.Channel`."""
+        """See `grpc.aio.Channel`. Without a request iterator, the result is gRPC's own call, with no watchdog."""
 
-        def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncIterator[Any]:
+        def invoke(requests: AsyncIterator[Any] | None = None, **options: Any) -> Any:
             manager, channel = self._current, self._channels[self._current]
+            if requests is None:
+                return channel.stream_stream(path, **codecs)(**options)
             watchdog = _Watchdog(manager, channel, stale=self._stale, can_resume=False)
 
             async def counted() -> AsyncIterator[Any]:
