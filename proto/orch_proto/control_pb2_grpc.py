@@ -95,6 +95,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.AuditLogRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.AuditLogResponse.FromString,
                 _registered_method=True)
+        self.ReportRefusal = channel.unary_unary(
+                '/orch.v1.Control/ReportRefusal',
+                request_serializer=orch__proto_dot_control__pb2.ReportRefusalRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ReportRefusalResponse.FromString,
+                _registered_method=True)
         self.ClusterInfo = channel.unary_unary(
                 '/orch.v1.Control/ClusterInfo',
                 request_serializer=orch__proto_dot_control__pb2.ClusterInfoRequest.SerializeToString,
@@ -211,6 +216,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportRefusal(self, request, context):
+        """Records in the audit log that the client refused a node's response.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ClusterInfo(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -320,6 +332,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.AuditLog,
                     request_deserializer=orch__proto_dot_control__pb2.AuditLogRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.AuditLogResponse.SerializeToString,
+            ),
+            'ReportRefusal': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRefusal,
+                    request_deserializer=orch__proto_dot_control__pb2.ReportRefusalRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ReportRefusalResponse.SerializeToString,
             ),
             'ClusterInfo': grpc.unary_unary_rpc_method_handler(
                     servicer.ClusterInfo,
@@ -681,6 +698,33 @@ class Control:
             '/orch.v1.Control/AuditLog',
             orch__proto_dot_control__pb2.AuditLogRequest.SerializeToString,
             orch__proto_dot_control__pb2.AuditLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportRefusal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ReportRefusal',
+            orch__proto_dot_control__pb2.ReportRefusalRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ReportRefusalResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,8 @@ class ControlStub:
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
     AuditLog: _grpc.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]
     """One page of the audit records of all managers, oldest first. Needs no quorum."""
+    ReportRefusal: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]
+    """Records in the audit log that the client refused a node's response."""
     ClusterInfo: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]
     """The whole state at one moment, in parts of at most 1 MiB: keys and secrets are in it."""
@@ -82,6 +84,8 @@ class ControlAsyncStub(ControlStub):
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
     AuditLog: _aio.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]  # type: ignore[assignment]
     """One page of the audit records of all managers, oldest first. Needs no quorum."""
+    ReportRefusal: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]  # type: ignore[assignment]
+    """Records in the audit log that the client refused a node's response."""
     ClusterInfo: _aio.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]  # type: ignore[assignment]
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]  # type: ignore[assignment]
     """The whole state at one moment, in parts of at most 1 MiB: keys and secrets are in it."""
@@ -183,6 +187,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.AuditLogResponse, _abc.Awaitable[_control_pb2.AuditLogResponse]]:
         """One page of the audit records of all managers, oldest first. Needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def ReportRefusal(
+        self,
+        request: _control_pb2.ReportRefusalRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ReportRefusalResponse, _abc.Awaitable[_control_pb2.ReportRefusalResponse]]:
+        """Records in the audit log that the client refused a node's response."""
 
     @_abc_1.abstractmethod
     def ClusterInfo(

@@ -195,6 +195,7 @@ _CONTROL: Final[Mapping[str, Rule]] = {
     "Watch": _read(),
     "Events": _read(),
     "AuditLog": _read(Callers.ADMINS),
+    "ReportRefusal": _read(Callers.DEPLOYERS),  # the handler writes the audit record
     "ClusterInfo": _read(),
     "Backup": _write(Callers.ADMINS, lambda _request: "the whole state, keys and secrets included"),
     "UnlockKey": _write(Callers.ADMINS, lambda _request: "the unlock key"),

@@ -32,6 +32,17 @@ def test_relayed_calls_have_their_real_outcome(playground: Playground, tmp_path:
     assert outcomes[-3:] == ["FAILED_PRECONDITION", "OK", "OK"]
 
 
+def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None:
+    """The client reports a copy that would write through a link, and the record of the copy names the node."""
+    playground.deploy("copied", "services: {web: {image: test:1, stop_grace_period: 0s}}")
+    (tmp_path / "etc").symlink_to(".")
+    assert "unsafe copy" in playground.orch("cp", "copied_web:/etc", str(tmp_path), ok=False).stderr
+    playground.orch("stack", "rm", "copied")
+    found = {each["method"]: each for each in records(playground, "object=copied_web")}
+    assert found["Control/ReportRefusal"]["decision"] == "denied"
+    assert " on node " in found["Control/Exec"]["object"]
+
+
 @pytest.mark.long
 def test_any_manager_shows_all_denials(calm: Playground, tmp_path: Path) -> None:
     """Denials by role, quota, policy and node appear with their original caller, whichever manager recorded them."""

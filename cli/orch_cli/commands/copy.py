@@ -67,7 +67,7 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _copy_out(stub: ControlAsyncStub, source: Place, destination: str, arguments: argparse.Namespace) -> int:
-    from orch_cli.containers.archive import Unpacker
+    from orch_cli.containers.archive import Unpacker, UnsafeArchiveError
     from orch_cli.containers.stream import task_stream
     from orch_proto.control_pb2 import ExecStart
     from orch_proto.copy_names import base_name
@@ -93,7 +93,15 @@ async def _copy_out(stub: ControlAsyncStub, source: Place, destination: str, arg
             with os.fdopen(reader, "rb") as tar:
                 unpacker.unpack(tar)
 
-        unpacking = asyncio.create_task(asyncio.to_thread(unpack))
+        async def unpack_or_report() -> None:
+            try:
+                await asyncio.to_thread(unpack)
+            except UnsafeArchiveError as error:
+                # Reported here, because the node decides when the stream ends.
+                await _report_refusal(stub, source, error.why)
+                raise
+
+        unpacking = asyncio.create_task(unpack_or_report())
         try:
             copied = await _drain(stream, writer)
         except BrokenPipeError:
@@ -102,13 +110,32 @@ async def _copy_out(stub: ControlAsyncStub, source: Place, destination: str, arg
             os.close(writer)
             writer = -1
             await asyncio.wait({unpacking})
-            unpacking.exception()
+            if isinstance(refusal := unpacking.exception(), UnsafeArchiveError):
+                raise refusal from None
             raise
         finally:
             if writer >= 0:
                 os.close(writer)
         await unpacking
         return copied
+
+
+async def _report_refusal(stub: ControlAsyncStub, source: Place, reason: str) -> None:
+    """Adds a refused copy to the audit log, or warns if that fails."""
+    from orch_cli.commands.common import note
+    from orch_cli.connection import calling
+    from orch_proto import defaults
+    from orch_proto.control_pb2 import ReportRefusalRequest
+    from orch_rpc.errors import OrchError
+
+    # The reason quotes file names from the node, which may be huge or invalid UTF-8.
+    reason = reason[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
+    request = ReportRefusalRequest(object=f"copy from {source.target}:{source.path}", reason=reason)
+    try:
+        with calling("report the refusal"):
+            await stub.ReportRefusal(request, timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000)
+    except OrchError as error:
+        note(f"orch: warning: the refused copy may be missing from the audit log: {error.why or error.what}")
 
 
 async def _drain(stream: TaskStream, descriptor: int) -> int:

@@ -18,6 +18,14 @@ _SEARCH = getattr(os, "O_PATH", os.O_RDONLY)  # O_PATH needs no read permission,
 _ATTRIBUTE = "SCHILY.xattr."  # how a tar carries extended attributes
 
 
+class UnsafeArchiveError(CliError):
+    """Raised when a node's archive would write something other than the requested files."""
+
+    def __init__(self, why: str) -> None:
+        todo = "copy to an empty folder; if that fails too, tell your administrator that the node may be compromised"
+        super().__init__("refused an unsafe copy", why, todo)
+
+
 def source_name(path: str) -> str:
     """What the copy of a local file or folder is called: the last part of its path, also of ``.`` and ``..``."""
     return Path(os.path.abspath(path)).name or "root"
@@ -129,7 +137,7 @@ class Unpacker:
         self._root = self._root or first.name
         whole = self._contents_only or self._root == "."
         if first.name != self._root or first.name in ("", "..") or "/" in first.name:
-            raise _unsafe(f"the node sent {first.name!r}, which was not requested")
+            raise UnsafeArchiveError(f"the node sent {first.name!r}, which was not requested")
         self._anchor, self._base = path.parent, path.name
         if path.is_dir():
             self._anchor, self._base = path, "." if whole and first.isdir() else self._root
@@ -146,7 +154,7 @@ class Unpacker:
         """Returns the local path components of an entry below the first one."""
         root, *below = name.split("/")
         if root != self._root or not below or any(part in ("", ".", "..") for part in below):
-            raise _unsafe(f"the node sent the name {name!r}, which leads elsewhere")
+            raise UnsafeArchiveError(f"the node sent the name {name!r}, which leads elsewhere")
         return [self._base, *below]
 
     @contextmanager
@@ -159,7 +167,9 @@ class Unpacker:
                     child = os.open(part, flags, dir_fd=folder)
                 except NotADirectoryError as error:
                     path = self._anchor.joinpath(*parts[:depth])
-                    raise _unsafe(f"{path} is a link or a file, and the node sent a folder for it") from error
+                    raise UnsafeArchiveError(
+                        f"{path} is a link or a file, and the node sent a folder for it"
+                    ) from error
                 os.close(folder)
                 folder = child
             yield folder
@@ -169,7 +179,7 @@ class Unpacker:
     def _place(self, info: tarfile.TarInfo, tar: tarfile.TarFile, parent: int, parts: list[str]) -> None:
         name = parts[-1]
         if info.issparse() or not (info.isreg() or info.isdir() or info.issym() or info.islnk() or info.isfifo()):
-            raise _unsafe(f"the node sent {info.name!r} with an unsupported file type")
+            raise UnsafeArchiveError(f"the node sent {info.name!r} with an unsupported file type")
         if info.isdir():
             with suppress(FileExistsError):
                 os.mkdir(name, 0o700, dir_fd=parent)
@@ -220,11 +230,6 @@ class Unpacker:
                 # Not every file system has them, and the file is worth more than they are.
                 with suppress(OSError):
                     os.setxattr(descriptor, name, value.encode(errors="surrogateescape"))
-
-
-def _unsafe(why: str) -> CliError:
-    todo = "copy to an empty folder; if that fails too, tell your administrator that the node may be compromised"
-    return CliError("refused an unsafe copy", why, todo)
 
 
 @contextmanager

@@ -58,6 +58,7 @@ _FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Eve
 #: These methods concern no stack's objects.
 _UNSCOPED: Final = (
     "Control/ClusterInfo",
+    "Control/ReportRefusal",
     "Control/SendToNode",
     "CA/GetRootCertificate",
     "CA/NodeCertificateStatus",

@@ -29,6 +29,7 @@ from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
 from orch_proto.objects_pb2 import Node
 from orch_rpc.access import Callers, set_of
+from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import CallerKind
 from orch_rpc.errors import Unavailable
@@ -169,6 +170,15 @@ class ControlService(ControlServicer):
         """Returns a page of audit records."""
         del context
         return await self._audit.page(request)
+
+    async def ReportRefusal(
+        self, request: control.ReportRefusalRequest, context: _Context
+    ) -> control.ReportRefusalResponse:
+        """Records a client's refusal under the client's own name, because the manager cannot verify it."""
+        del context
+        call = current_call()
+        record_refusal(call.method, call.caller, request.object, request.reason)
+        return control.ReportRefusalResponse()
 
     async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:
         """Streams the whole state at one moment."""

@@ -157,7 +157,7 @@ class Streams:
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
         kind = first.start.task_call.WhichOneof("call")
         task = self._running_task(first.start.target, alone=kind in ("pause", "copy_in"))
-        current_call().about(f"task {name_of(task)} {task.id}")
+        current_call().about(f"task {name_of(task)} {task.id} on node {task.node_id}")
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call

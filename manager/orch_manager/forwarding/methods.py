@@ -53,6 +53,7 @@ _HERE: Final = (
     "Control/Watch",
     "Control/Events",
     "Control/AuditLog",
+    "Control/ReportRefusal",
     # Tells the view of the leader, or, while there is none, this manager's own.
     "Control/ClusterInfo",
     "Control/Backup",

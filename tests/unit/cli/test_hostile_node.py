@@ -3,9 +3,11 @@
 import io
 import socket
 import tarfile
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 from tarfile import DIRTYPE, FIFOTYPE, LNKTYPE, REGTYPE, SYMTYPE
+from typing import Any
 
 import pytest
 
@@ -13,7 +15,10 @@ from orch_cli.build.client import build
 from orch_cli.build.wish import Build
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
-from orch_proto import build_session
+from orch_proto import build_session, control_pb2
+from orch_proto.node_pb2 import RelayOutput
+from unit.cli.fake_control import FakeControl
+from unit.cli.test_commands import run
 
 Entry = tuple[str, bytes, str]
 ROOT = ("x", DIRTYPE, "")
@@ -106,3 +111,20 @@ def test_build_refuses_invalid_answers(
             build(build_session.Session(client), Build(context=str(context)), None)
         assert caught.value.why.startswith(("the node requested", "the node sent"))
         assert b"mine" not in node.recv(65536)
+
+
+def test_refused_copy_is_reported_even_if_the_node_aborts(tmp_path: Path) -> None:
+    """A node cannot hide an unsafe archive from the user or the audit log by ending the call without a result."""
+    reports = []
+
+    class Hostile(FakeControl):
+        async def Exec(self, requests: Any, _context: Any) -> AsyncIterator[RelayOutput]:  # noqa: N802
+            await anext(requests)
+            yield RelayOutput(data=tarfile.TarInfo(".profile").tobuf())
+
+        async def ReportRefusal(self, request: Any, _context: Any) -> Any:  # noqa: N802
+            reports.append((request.object, request.reason))
+            return control_pb2.ReportRefusalResponse()
+
+    assert "refused an unsafe copy" in run(tmp_path, Hostile(), "cp", "web:/x", str(tmp_path)).err
+    assert reports == [("copy from web:/x", "the node sent '.profile', which was not requested")]
