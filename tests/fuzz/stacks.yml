@@ -17,7 +17,7 @@ services:
     image: a
     deploy:
       replicas: 2
-      resources: {limits: {cpus: "0.5", memory: 64M, pids: 10}, reservations: {memory: 32m}}
+      resources: {limits: {cpus: "0.5", memory: 64M, pids: "\x1f10"}, reservations: {memory: 32m}}
       restart_policy: {condition: any, delay: 1s, max_attempts: 2}
       update_config: {parallelism: 1, order: start-first, max_failure_ratio: 0.1}
       placement: {constraints: [node.role == worker], preferences: [{spread: node.labels.a}], max_replicas_per_node: 1}

@@ -133,7 +133,7 @@ class View:
             return None
         value = node.value
         if isinstance(value, str) and _INTEGER.fullmatch(value.strip()) and len(value) <= 20:
-            value = int(value)
+            value = int(value.strip())
         if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
             value = int(value)
         if isinstance(value, bool) or not isinstance(value, int):
