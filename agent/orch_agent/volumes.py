@@ -77,7 +77,8 @@ class VolumeStore:
     def __init__(self, root: Path) -> None:
         """Open the folder `root`, making it if missing, and sweep what a crash left half made or half removed."""
         self._root = root
-        root.mkdir(parents=True, exist_ok=True, mode=0o701)  # passable: tasks reach their volume through it
+        root.mkdir(parents=True, exist_ok=True, mode=0o700)
+        root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
         with files.locked(root / ".lock"):
             for leftover in root.glob(".staging-*"):
                 files.remove_tree(leftover)
@@ -159,7 +160,7 @@ class VolumeStore:
         stage = self._root / f".staging-{secrets.token_hex(8)}"
         data = stage / _DATA
         data.mkdir(parents=True)
-        stage.chmod(0o701)
+        stage.chmod(0o700)
         data.chmod(0o755)
         _describe(stage, labels, durable=durable)
         stage.rename(folder)

@@ -133,6 +133,8 @@ class ProcessPlan(TypedDict):
     seccomp: FilterPlan | None
     userns: NotRequired[IdRange]
     apparmor: NotRequired[str]
+    #: For commands that enter the container, which would otherwise inherit the supervisor's.
+    oom_score_adj: NotRequired[int]
 
 
 class LimitsPlan(TypedDict, total=False):

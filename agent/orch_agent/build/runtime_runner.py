@@ -228,16 +228,18 @@ def _exit_code(state: ContainerState) -> int:
 
 def _remove_mount_targets(command: StepCommand) -> None:
     """Take what mounting made out of the layer: empty files and folders, and folders copied up to hold them."""
-    below = MergedTree(command.lower_dirs)
+    below, upper = MergedTree(command.lower_dirs), MergedTree((command.upper_dir,))
     for named in _mount_targets(command):
         try:
             path = below.resolve(named)
             known = below.lookup(path, follow=False)
+            created = upper.lookup(path, follow=False)
         except PathProblem:
             continue
-        target = Path(command.upper_dir + path)
-        with contextlib.suppress(OSError):  # not there, or no longer empty: then it is the command's own
-            status = target.lstat()
+        if created is None or created.path != path:  # the command may have replaced a parent with a link
+            continue
+        target, status = Path(created.source), created.status
+        with contextlib.suppress(OSError):  # no longer empty: then it is the command's own
             if stat.S_ISDIR(status.st_mode):
                 # A folder that is below as well was only copied up to hold a target, if it is still the same.
                 if known is None or _same_folder(status, known.status):

@@ -338,6 +338,8 @@ def _open_over(root: int, path: str) -> int:
     try:
         if not stat.S_ISREG(os.fstat(found).st_mode):
             raise CopyFailedError("FAILED_PRECONDITION", f"{path}: it is no regular file any more")
+        if _is_kernel_filesystem(found):
+            raise CopyFailedError("PERMISSION_DENIED", f"{path}: nothing is copied into the kernel's file systems")
         return os.open(f"/proc/self/fd/{found}", os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
     finally:
         os.close(found)

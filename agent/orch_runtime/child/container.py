@@ -25,6 +25,7 @@ from orch_runtime.child.steps import (
     load_no_more_modules,
     loopback_up,
     set_names,
+    set_oom_score,
     set_sysctls,
 )
 from orch_runtime.errors import KernelError
@@ -93,7 +94,7 @@ def run_container_child(
         if own_cgroup:
             kernel.unshare(kernel.CLONE_NEWCGROUP)
         # The keeper may be protected from the kernel's out-of-memory killer; a container must not inherit that.
-        _set_oom_score(0, [])
+        set_oom_score(0, [])
         prepared.own_mounts_fd, prepared.sysctl_fd = stage.prepare(stages, prepared.base, controllers)
         _tell(channel, PREPARED)
         plan, fds = _receive_plan(channel)
@@ -153,17 +154,6 @@ def _enter_network(prepared: Prepared, plan: Plan, netns_fd: int) -> None:
         loopback_up()
 
 
-def _set_oom_score(value: int | None, warnings: list[str]) -> None:
-    if value is None:
-        return
-    try:
-        fd = os.open("/proc/self/oom_score_adj", os.O_WRONLY | os.O_CLOEXEC)
-        os.write(fd, str(value).encode())
-        os.close(fd)
-    except OSError as error:
-        warnings.append(f"oom_score_adj {value} not set: {error.strerror} (lowering it needs CAP_SYS_RESOURCE)")
-
-
 def _enter_root(prepared: Prepared, plan: Plan, idmap_fd: int) -> None:
     """Open the sources among the host's mounts, then assemble the container's root and change into it."""
     ids = plan["process"].get("userns")
@@ -185,7 +175,7 @@ def _become_container(prepared: Prepared, plan: Plan, fds: list[int]) -> None:
     warnings: list[str] = []
     process = plan["process"]
     kernel.setns(prepared.host_mounts_fd, kernel.CLONE_NEWNS, "host mounts")
-    _set_oom_score(plan["oom_score_adj"], warnings)
+    set_oom_score(plan["oom_score_adj"], warnings)
     _enter_network(prepared, plan, netns_fd)  # before mounts are made: sysfs shows the network of whoever makes it
     apparmor.request_profile(process.get("apparmor"))
     _enter_root(prepared, plan, idmap_fd)

@@ -8,7 +8,7 @@ import select
 
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules
+from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules, set_oom_score
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel import process as kernel
 
@@ -50,8 +50,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
     """
     exit_code = 126
     try:
-        console = streams["console"]
-        standard = streams["standard"]
+        console, standard = streams["console"], streams["standard"]
         keep_only(*{fd for fd in (pidfd, status, console, *standard) if fd >= 0})
         load_no_more_modules()
         if reap:
@@ -59,6 +58,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         # Before any of the container's processes can see us: /proc/PID of ours leads to the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
+        set_oom_score(process.get("oom_score_adj", 0), [])
         apparmor.request_profile(process.get("apparmor"))
         kernel.setns(pidfd, _NAMESPACES, "container")
         os.umask(0)

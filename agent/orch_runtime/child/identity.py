@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _MAX_FILE_BYTES = 1 << 20
 _CAP_SETGID = 6
+_MAX_ID = (1 << 32) - 2  # to setresuid(2), the next value means "keep the current ID", which is root
 
 
 def _lines(path: str) -> list[list[str]]:
@@ -41,7 +42,8 @@ def _lines(path: str) -> list[list[str]]:
 
 
 def _number(text: str) -> int:
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else -1
+    number = int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else -1
+    return number if number <= _MAX_ID else -1
 
 
 def _group_numbers(names: list[str]) -> list[int]:
@@ -81,7 +83,8 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
         uid, gid = number, 0
     else:
         raise SetupFailed(
-            f"user {user_name!r} is not in the container's /etc/passwd; name one that is, or use a number"
+            f"user {user_name!r} is not in the container's /etc/passwd; name one that is, or use a number "
+            f"up to {_MAX_ID}"
         )
     if uid < 0 or gid < 0:
         raise SetupFailed(f"the container's /etc/passwd has no usable numbers for user {user_name!r}")

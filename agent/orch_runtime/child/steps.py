@@ -53,6 +53,18 @@ def loopback_up() -> None:
     sock.close()
 
 
+def set_oom_score(value: int | None, warnings: list[str]) -> None:
+    """Sets this process's oom_score_adj, unless `value` is None. A failure is added to `warnings`."""
+    if value is None:
+        return
+    try:
+        fd = os.open("/proc/self/oom_score_adj", os.O_WRONLY | os.O_CLOEXEC)
+        os.write(fd, str(value).encode())
+        os.close(fd)
+    except OSError as error:
+        warnings.append(f"oom_score_adj {value} not set: {error.strerror} (lowering it needs CAP_SYS_RESOURCE)")
+
+
 def set_sysctls(sysctl_fd: int, sysctls: list[list[str]]) -> None:
     """Write [path, value] pairs below a descriptor of /proc/sys."""
     for path, value in sysctls:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import zlib
+from _blake2 import blake2b  # the C module: `hashlib` loads OpenSSL
 
 from orch_runtime.config.memo import remembered
 from orch_runtime.config.parts import normal_path
@@ -42,6 +42,8 @@ FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"
 # Roots of the kernel's trees that need nothing of the container's own files. /sys is not among them: sysfs shows the
 # network namespace of whoever mounts it, which is known only when the request comes.
 STAGED_ROOTS = ("/proc", "/dev", "/sys/fs/cgroup")
+# Staging mounts by path while the host's files are visible. Other targets could pass a link such as /proc/self/root.
+_STAGED_CHILDREN = ("/dev/pts", "/dev/shm", "/dev/mqueue")  # noqa: S108 -- a mount target
 
 
 def read_mount(reader: Reader) -> MountPlan:
@@ -108,7 +110,8 @@ def beneath(path: str, root: str) -> bool:
 
 
 def _stage_key(stages: list[StagePlan]) -> str:
-    return f"{zlib.crc32(json.dumps(stages, sort_keys=True).encode()):08x}-{len(stages)}"
+    """Returns a collision-resistant key: an equal key claims a process that may have a privileged task's mounts."""
+    return blake2b(json.dumps(stages, sort_keys=True).encode(), digest_size=32).hexdigest()
 
 
 def split_stage(
@@ -116,9 +119,9 @@ def split_stage(
 ) -> tuple[list[StagePlan], str, list[MountPlan], list[str], list[str]]:
     """Take out of the mounts what can be made before the container is known.
 
-    Returns the stages with a key that is equal for equal stages, and the mounts and paths that remain. A bind below a
-    staged root stays behind and is mounted later, on top; kernel file systems listed after such a bind stay behind
-    too, so that the order of the config holds.
+    Returns the stages with a key that is equal for equal stages, and the mounts and paths that remain. A bind or a
+    non-standard target below a staged root is mounted later, on top. So are the mounts listed after it,
+    so that the order of the config holds.
     """
     stages: list[StagePlan] = []
     rest = list(mounts)
@@ -130,15 +133,15 @@ def split_stage(
         for mount in rest:
             if not beneath(mount["target"], root):
                 continue
-            if mount["kind"] == "bind" or (taken and mount["target"] == root):
+            if mount["kind"] == "bind" or (taken and mount["target"] not in _STAGED_CHILDREN):
                 break
             taken.append(mount)
         rest = [mount for mount in rest if mount not in taken]
         over = [mount["target"] for mount in rest]
         stage_masked = [path for path in masked if beneath(path, root) and path not in over]
-        stage_readonly = [path for path in readonly if beneath(path, root) and path not in over]
+        stage_readonly = [path for path in readonly if beneath(path, root)]
         masked = [path for path in masked if path not in stage_masked]
-        readonly = [path for path in readonly if path not in stage_readonly]
+        readonly = [path for path in readonly if path not in stage_readonly or path in over]
         stages.append({"target": root, "mounts": taken, "masked": stage_masked, "readonly": stage_readonly})
     key = remembered("stages", stages, lambda: _stage_key(stages))
     return stages, key, rest, masked, readonly

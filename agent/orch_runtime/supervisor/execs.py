@@ -192,7 +192,7 @@ def _nobody(_result: dict[str, object]) -> None:
 def _confined(container: Container, request: dict[str, object]) -> ProcessPlan:
     plan = read_request(container.directory)["plan"]
     assert isinstance(plan, dict)
-    return _merge(plan["process"], request)
+    return {**_merge(plan["process"], request), "oom_score_adj": plan["oom_score_adj"] or 0}
 
 
 def _streams(request: dict[str, object], descriptors: Sequence[int]) -> ExecStreams:

@@ -202,3 +202,15 @@ def test_devices_are_skipped_and_parents_are_created(root: tuple[Path, int]) -> 
     raw = archives.tar(device, archives.hardlink("alias", "null"), archives.entry("a/b/c", b"x"))
     copy_in(descriptor, {**WISH, "path": "/data"}, io.BytesIO(raw))
     assert sorted(path.name for path in (folder / "data").rglob("*")) == ["a", "b", "c"]
+
+
+def test_link_into_proc_is_not_written(tmp_path: Path) -> None:
+    """The copy has all capabilities, so it must not write to a file such as /proc/1/oom_score_adj for a container."""
+    name = Path(f"/proc/{os.getpid()}/comm")
+    (tmp_path / "link").symlink_to(name)
+    descriptor = os.open("/", os.O_PATH)
+    try:
+        with pytest.raises(CopyFailedError, match="kernel"):
+            file_in(descriptor, str(tmp_path / "link"), name.read_bytes().strip())
+    finally:
+        os.close(descriptor)

@@ -107,3 +107,22 @@ def test_many_first_uses_make_one_volume(volumes: VolumeStore, image: str) -> No
     for thread in threads:
         thread.join()
     assert names(volumes.inspect("db").path) == ["l", "sub"]
+
+
+def test_host_users_cannot_enter_volumes(tmp_path: Path) -> None:
+    """Setuid programs and devices in volumes are out of reach, also in an existing store (CVE-2021-41091)."""
+    root = tmp_path / "existing"
+    root.mkdir(mode=0o701)
+    VolumeStore(root)
+    assert root.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("path", ["/../decoy", "/link"])
+def test_image_volume_copies_no_host_files(tmp_path: Path, path: str) -> None:
+    """The path of a volume is resolved inside the image (CVE-2022-23648)."""
+    layer, decoy = tmp_path / "hostile", tmp_path / "decoy"
+    layer.mkdir()
+    (decoy / "secret").mkdir(parents=True)
+    (layer / "link").symlink_to(decoy)
+    volume = VolumeStore(tmp_path / "store").ensure("v", image_layers=[str(layer)], image_path=path)
+    assert not any(Path(volume.path).iterdir())
