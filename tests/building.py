@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from orch_agent.build.builder import Builder
-from orch_agent.build.contexts import ContextFolder
-from orch_agent.images.model import ImageInfo
+from orch_images.build.builder import Builder
+from orch_images.build.contexts import ContextFolder
+from orch_images.model import ImageInfo
 
 
 class FolderBuilder(Builder):

@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from orch_cli.playground.layout import NAMESPACES, Layout, NodePlace
-from orch_cli.playground.leftovers import unescape
-from orch_cli.playground.processes import all_pids, identify
+from orch_playground.layout import NAMESPACES, Layout, NodePlace
+from orch_playground.leftovers import unescape
+from orch_playground.processes import all_pids, identify
 
 WHOLE_HOST = os.environ.get("CI") == "true"
 POLL_S = 0.05

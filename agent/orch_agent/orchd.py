@@ -17,32 +17,34 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from orch_agent import certificates, systemd_notify
-from orch_agent.address_change import AddressTracker
-from orch_agent.agent import Places
-from orch_agent.bootstrap import founding_objects
-from orch_agent.daemon_api import DaemonService
-from orch_agent.data_path import own_address_of, refuse_port
-from orch_agent.founding_trust import found_trust
-from orch_agent.manager_child import Beginning
-from orch_agent.member import READY_POLL_S, READY_WAIT_S, Member, NodeOptions
-from orch_agent.node_addresses import AddressRequest, NodeAddresses, node_addresses
-from orch_agent.node_shutdown import is_host_shutting_down
-from orch_agent.node_state import Membership, NodeStateFile, new_id
-from orch_agent.orchd_options import Options, read_options
-from orch_agent.restoring import restore_state
+from orch_agent.daemon import certificate_renewal
+from orch_agent.daemon.address_change import AddressTracker
+from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
+from orch_agent.daemon.agent import Places
+from orch_agent.daemon.api import DaemonService
+from orch_agent.daemon.bootstrap import founding_objects
+from orch_agent.daemon.bootstrap_trust import found_trust
+from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, Member, NodeOptions
+from orch_agent.daemon.leave import step_down
+from orch_agent.daemon.manager_process import Beginning
+from orch_agent.daemon.options import Options, read_options
+from orch_agent.daemon.restore import restore_state
+from orch_agent.daemon.shutdown import is_host_shutting_down
+from orch_agent.host import systemd_notify
+from orch_agent.host.membership import Membership, NodeStateFile, new_id
+from orch_agent.network.data_path import own_address_of, refuse_port
 from orch_agent.rootless import outside
 from orch_agent.rootless.errors import RootlessError
-from orch_agent.stepping_down import step_down
+from orch_model.support import logs
+from orch_model.support.state_files import remove_file, write_file
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
-from orch_rpc import logs, servers
+from orch_rpc import servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
-from orch_rpc.state_files import remove_file, write_file
 from orch_runtime.kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 
 log = logs.get("orchd")
@@ -174,7 +176,7 @@ class Orchd:
             if previous is None or not previous.may_rejoin(request.token):
                 self._refuse_member("cannot join a cluster")
             addresses = self._addresses(request)
-            joined = await certificates.join(
+            joined = await certificate_renewal.join(
                 remote,
                 request.token,
                 hostname=self.hostname,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from orch_agent.errors import LinkRefused
-from orch_agent.packets import PacketLink
+from orch_agent.packet_client import PacketLink
 from orch_runtime import protocol
 from orch_runtime.config import compile_config
 from orch_runtime.errors import InvalidConfig, NotFound

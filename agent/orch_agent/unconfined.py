@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from orch_agent.systemd_scope import SCOPE_VARIABLE
+from orch_agent.host.systemd_scope import SCOPE_VARIABLE
 from orch_runtime.capabilities import NUMBERS
 
 MAX_DEVICES = 1024

@@ -20,18 +20,18 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from orch_network.control import ControlServer, bind_control_socket
 from orch_network.counters import Counters
 from orch_network.dns.resolver import Resolver
 from orch_network.dns.upstream import Upstream
-from orch_network.engine import Engine, Places
 from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
-from orch_network.firewall_watch import FirewallWatch
+from orch_network.host.firewall_watch import FirewallWatch
 from orch_network.keeper_store import KeeperStore
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
-from orch_network.operations import make_operations
-from orch_network.reconcile import Patrol, Repair, reconcile, remove_everything, repair_node_tables, restore
+from orch_network.server.control import ControlServer, bind_control_socket
+from orch_network.server.engine import Engine, Places
+from orch_network.server.operations import make_operations
+from orch_network.server.reconcile import Patrol, Repair, reconcile, remove_everything, repair_node_tables, restore
 from orch_network.store import WantedStore
 
 _LISTENER = "listener"

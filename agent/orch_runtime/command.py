@@ -57,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         except KernelError as error:
             sys.stderr.write(f"orch-runtime: cannot protect the interpreter from containers: {error}\n")
             return 1
-    from orch_runtime.oci.command import main as oci_main  # noqa: PLC0415 -- see the top
+    from orch_runtime.oci.cli.main import main as oci_main  # noqa: PLC0415 -- see the top
 
     return oci_main(words)
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from orch_cli.errors import CliError, UsageError
 from orch_cli.local_socket import config_folder
-from orch_rpc.state_files import write_file
+from orch_model.support.state_files import write_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
 _FORMAT: Final = 1

@@ -15,13 +15,13 @@ from typing import Any, Final
 
 import grpc.aio
 
+from orch_model.node_requests import READ_ONLY_CALLS
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
 from orch_proto.control_pb2_grpc import ControlStub
-from orch_proto.node_questions import READ_ONLY_CALLS
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import OutcomeUnknown, Unavailable
-from orch_rpc.failures import explain_connection, never_connected
+from orch_rpc.tls_failures import explain_connection, never_connected
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
 PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000

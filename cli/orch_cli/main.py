@@ -61,7 +61,7 @@ def report(error: Exception) -> int:
     if isinstance(error, CliError):
         print(format_error(error.what, error.why, error.todo), file=sys.stderr)
         return error.status
-    from orch_cli.compose.report import ComposeError
+    from orch_compose.syntax.report import ComposeError
 
     if isinstance(error, ComposeError):
         for problem in error.problems:
@@ -104,7 +104,7 @@ def resolve(arguments: list[str]) -> int | Coroutine[Any, Any, int]:
         from orch_cli.build.options import read_quickly
 
         if (arguments_of_build := read_quickly(rest[1:])) is not None:
-            from orch_cli.commands import build
+            from orch_cli.commands.image import build
 
             arguments_of_build.host = host
             return build.run(arguments_of_build)
@@ -142,7 +142,7 @@ def _finish(result: int | Coroutine[Any, Any, int]) -> int:
 
 
 def _unknown(word: str, known: list[str], where: str) -> UsageError:
-    from orch_cli.compose.report import nearest
+    from orch_compose.syntax.report import nearest
 
     flag = word.startswith("-")
     prefix = "" if where == "orch" else f"{where}: "  # every error begins with the program's name
@@ -176,7 +176,7 @@ def _playground(arguments: list[str], host: str) -> int:
     """The playground is a package of its own, with its own arguments."""
     if host:
         raise UsageError("--host does not go with playground", "a playground is always on this machine", "leave it out")
-    from orch_cli.playground import command
+    from orch_playground import command
 
     return int(command.run(arguments))
 

@@ -51,7 +51,7 @@ ALIASES: Final[Mapping[str, str]] = {"list": "ls", "remove": "rm"}
 NOUNS: Final[Mapping[str, Noun]] = {
     "stack": Noun(
         "Stacks: what is deployed together",
-        "orch_cli.commands.stack",
+        "orch_cli.commands.stack.manage",
         {
             "deploy": "Deploy a stack, and wait until it runs (alias: up)",
             "plan": "Show what a deploy would change, and where it would run",
@@ -80,7 +80,7 @@ NOUNS: Final[Mapping[str, Noun]] = {
     ),
     "task": Noun(
         "Tasks: single runs of a service",
-        "orch_cli.commands.tasks",
+        "orch_cli.commands.task.listing",
         {
             "ls": "List tasks",
             "inspect": "Show everything about tasks",
@@ -111,7 +111,7 @@ NOUNS: Final[Mapping[str, Noun]] = {
     ),
     "image": Noun(
         "Images: what tasks run",
-        "orch_cli.commands.image",
+        "orch_cli.commands.image.manage",
         {
             "ls": "List images",
             "pull": "Fetch an image from its registry",
@@ -129,7 +129,7 @@ NOUNS: Final[Mapping[str, Noun]] = {
     ),
     "builder": Noun(
         "What builds leave on the nodes to be quicker next time",
-        "orch_cli.commands.builder",
+        "orch_cli.commands.image.builder",
         {"prune": "Remove the build cache"},
     ),
     "registry": Noun(
@@ -183,7 +183,7 @@ NOUNS: Final[Mapping[str, Noun]] = {
     ),
     "cluster": Noun(
         "The cluster itself (alias: swarm)",
-        "orch_cli.commands.cluster",
+        "orch_cli.commands.cluster.lifecycle",
         {
             "init": "Make a cluster of this node",
             "join": "Have this node join a cluster",
@@ -234,20 +234,20 @@ NOUNS: Final[Mapping[str, Noun]] = {
 
 #: Verbs whose work is not in their noun's module.
 ELSEWHERE: Final[Mapping[tuple[str, str], str]] = {
-    **{("cluster", verb): "orch_cli.commands.cluster_trust" for verb in ("token", "ca", "user")},
+    **{("cluster", verb): "orch_cli.commands.cluster.trust" for verb in ("token", "ca", "user")},
     **{
-        ("cluster", verb): "orch_cli.commands.cluster_node"
+        ("cluster", verb): "orch_cli.commands.cluster.recovery"
         for verb in ("join", "backup", "restore", "recover", "unlock")
     },
-    ("cluster", "lock"): "orch_cli.commands.cluster_lock",
-    ("cluster", "policy"): "orch_cli.commands.cluster_policy",
-    ("cluster", "update"): "orch_cli.commands.cluster_update",
-    ("task", "exec"): "orch_cli.commands.exec",
-    ("task", "attach"): "orch_cli.commands.attach",
-    **{("task", verb): "orch_cli.commands.pause" for verb in ("pause", "unpause", "top")},
-    ("task", "cp"): "orch_cli.commands.copy",
-    ("image", "history"): "orch_cli.commands.image_history",
-    ("task", "stats"): "orch_cli.commands.stats",
+    ("cluster", "lock"): "orch_cli.commands.cluster.lock",
+    ("cluster", "policy"): "orch_cli.commands.cluster.policy",
+    ("cluster", "update"): "orch_cli.commands.cluster.update",
+    ("task", "exec"): "orch_cli.commands.task.exec",
+    ("task", "attach"): "orch_cli.commands.task.attach",
+    **{("task", verb): "orch_cli.commands.task.pause" for verb in ("pause", "unpause", "top")},
+    ("task", "cp"): "orch_cli.commands.task.copy",
+    ("image", "history"): "orch_cli.commands.image.history",
+    ("task", "stats"): "orch_cli.commands.task.stats",
     **{("node", verb): "orch_cli.commands.node_roles" for verb in ("promote", "demote", "rm")},
 }
 

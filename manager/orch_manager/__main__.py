@@ -17,14 +17,14 @@ from pathlib import Path
 
 import uvloop
 
-from orch_manager.beginning import Beginning, begin
 from orch_manager.members.channels import consensus_channels
 from orch_manager.process import Manager, Options
+from orch_manager.startup import Beginning, begin
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.version import VERSION
 from orch_raft.errors import RaftError, Removed, StateLocked, StorageError
 from orch_raft.transport.client import GrpcTransport
-from orch_rpc import logs
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError
 from orch_rpc.identity import IdentitySource, IdentityStore

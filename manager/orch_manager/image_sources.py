@@ -10,7 +10,7 @@ from typing import Final
 
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_proto.image_scope import ImageScope, repository_of
+from orch_model.image_scope import ImageScope, repository_of
 from orch_proto.node_pb2 import ImageSummary, RelayCall
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole

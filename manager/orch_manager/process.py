@@ -14,8 +14,9 @@ import grpc.aio
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
-from orch_manager.ca.removed import DemotedManagers, RemovedNodes
-from orch_manager.ca.scope import StackScope
+from orch_manager.authorization.scope import StackScope
+from orch_manager.bootstrap import write_founding_objects
+from orch_manager.ca.revocation import DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.control.cluster import ClusterApi
@@ -31,25 +32,25 @@ from orch_manager.dispatcher.service import DispatcherService
 from orch_manager.forwarding.forwarder import Forwarder
 from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import Leader
-from orch_manager.forwarding.vouching import Voucher
-from orch_manager.founding import write_founding_objects
-from orch_manager.health import Health
-from orch_manager.leading import Leading
+from orch_manager.forwarding.leader_check import Voucher
+from orch_manager.leader_duties import Leading
+from orch_manager.listeners import SOCKET_NAME, Listening, Servers
 from orch_manager.members.changes import Changes
 from orch_manager.members.handler import MembershipHandler
 from orch_manager.members.joining import Joining
-from orch_manager.members.keeper import MemberKeeper
 from orch_manager.members.peers import Peers
+from orch_manager.members.reconciler import MemberKeeper
 from orch_manager.members.roles import Roles
 from orch_manager.members.view import leads
-from orch_manager.metrics import ManagerMetrics, RaftObserver, StateCollector
-from orch_manager.metrics_http import MetricsServer
+from orch_manager.observability.health import Health
+from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
+from orch_manager.observability.metrics_http import MetricsServer
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
-from orch_manager.relay.errands import Errands
+from orch_manager.relay.grants import Errands
 from orch_manager.relay.service import RelayService
-from orch_manager.serving import SOCKET_NAME, Listening, Servers
 from orch_manager.store.store import Store
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
@@ -61,7 +62,6 @@ from orch_raft.engine import Engine, Observer, StateMachine
 from orch_raft.errors import RaftError
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
-from orch_rpc import logs
 from orch_rpc.addresses import Address
 from orch_rpc.audit import recording_to
 from orch_rpc.authorization import Authorization, Policy, current_call

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.store.tables import Reader
+from orch_model.registries import login_name, registry_of
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Secret, Stack
-from orch_proto.registries import login_name, registry_of
 from orch_proto.specs_pb2 import SecretSpec
 from orch_rpc.errors import InvalidArgument
 

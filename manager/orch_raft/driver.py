@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from orch_model.support import logs
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.messages import NOBODY, Message
 from orch_raft.core.node import RaftNode
@@ -37,15 +38,14 @@ from orch_raft.errors import (
     ProposalTooLarge,
     ReadUnconfirmed,
 )
+from orch_raft.event_loop import Turns
 from orch_raft.leadership import LeadershipFeed
 from orch_raft.limits import TICKS_PER_HEARTBEAT, EngineOptions
 from orch_raft.log.files import Files
 from orch_raft.log_worker import Worker
 from orch_raft.proposals import Proposal
 from orch_raft.storage import RecoveredState, Storage, open_storage
-from orch_raft.transport.seam import Transport
-from orch_raft.turns import Turns
-from orch_rpc import logs
+from orch_raft.transport.interface import Transport
 
 _log = logs.get("raft")
 #: A leader that is stopped hands over first, if that takes no longer.

@@ -7,6 +7,7 @@ never used again, and what they still send is refused. (SwarmKit: raft.go, Force
 
 from pathlib import Path
 
+from orch_model.support import logs
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage
 from orch_raft.errors import MembershipError
 from orch_raft.limits import EngineOptions
@@ -14,7 +15,6 @@ from orch_raft.log.files import Files
 from orch_raft.log.records import Entry, EntryKind, HardState
 from orch_raft.membership import Membership, decode_change, encode_change
 from orch_raft.storage import RecoveredState, open_storage
-from orch_rpc import logs
 
 _log = logs.get("raft")
 #: Agents obey no leader of an older term than one they have obeyed, and the lost managers may have held elections that

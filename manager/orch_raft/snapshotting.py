@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 
+from orch_model.support import logs
 from orch_raft.core.messages import Message
 from orch_raft.engine import Observer, SnapshotWriter, StateMachine
 from orch_raft.errors import FatalError, SnapshotRefused
@@ -14,7 +15,6 @@ from orch_raft.log.snapshots import SnapshotFolder, SnapshotReceiver
 from orch_raft.log_worker import Worker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
-from orch_rpc import logs
 
 _log = logs.get("raft")
 

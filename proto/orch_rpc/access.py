@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from enum import Flag, auto
 from typing import Any, Final
 
+from orch_model.node_requests import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
-from orch_proto.node_questions import READ_ONLY_CALLS
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.callers import Caller, CallerKind, UserRole
 

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from orch_model.support.decimals import is_decimal
 from orch_proto import defaults
-from orch_proto.decimals import is_decimal
 from orch_rpc.errors import InvalidArgument
 
 _LONGEST: Final = 253 + 6  # a host name (RFC 1035, 2.3.4), a colon and a port

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Final
 
+from orch_model.support import logs
 from orch_proto import defaults
-from orch_rpc import logs
 from orch_rpc.callers import Caller
 from orch_rpc.errors import OrchError, PermissionDenied, PolicyRefusal, Unauthenticated
 

@@ -25,7 +25,7 @@ from typing import ClassVar, Final
 
 import grpc
 
-from orch_rpc.failures import explain_connection
+from orch_rpc.tls_failures import explain_connection
 
 
 class OrchError(Exception):

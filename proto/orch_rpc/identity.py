@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from orch_model.support.state_files import remove_file, sync_directory, write_file
 from orch_rpc import certificates
 from orch_rpc.certificates import CertificateFacts, CertificateRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
-from orch_rpc.state_files import remove_file, sync_directory, write_file
 
 FOLDER_NAME: Final = "certificates"
 _CERTIFICATE: Final = "node.crt"

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import grpc
 import grpc.aio
 
+from orch_model.support import logs
 from orch_proto import defaults
-from orch_rpc import logs
 from orch_rpc.addresses import Address
 from orch_rpc.channels import COMMON_OPTIONS
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError

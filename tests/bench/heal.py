@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from bench import dockerd
 from bench.playground_setup import SLEEPER, bench_playground, summary
 from cluster.playground_driver import Playground, is_up, task_processes
-from orch_cli.playground.processes import all_pids, identify
+from orch_playground.processes import all_pids, identify
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 
 

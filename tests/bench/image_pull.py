@@ -33,8 +33,8 @@ FOLDERS = ("/usr/bin", "/usr/lib/python3", "/usr/lib/x86_64-linux-gnu", "/usr/sh
 LAYER_BYTES = 60 * 1024 * 1024
 PULL = """
 import pathlib, sys
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.store import ImageStore
+from orch_images.registry.pull import pull
+from orch_images.store import ImageStore
 pull(ImageStore(pathlib.Path(sys.argv[1]), durable=sys.argv[3] == "durable"), sys.argv[2], lambda text: None)
 """
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import statistics
 import time
 
-from orch_manager import tasks as states
-from orch_manager.scheduler.nodes import NodeSet
-from orch_manager.scheduler.placing import place
+from orch_manager import task_states as states
+from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.placement import place
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability
 

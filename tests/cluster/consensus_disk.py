@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 
 from cluster.playground_driver import Playground, wait_for
-from orch_cli.playground.power import processes_of_part
+from orch_playground.power import processes_of_part
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 from orch_proto.specs_pb2 import ConfigSpec
 

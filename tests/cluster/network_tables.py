@@ -10,11 +10,11 @@ from cluster.playground_driver import Playground
 from network.netlab import inside, tracked
 from orch_network import limits
 from orch_network.addresses import IPV4, format_address
+from orch_network.datapath.rules import ROUTER_BACKENDS
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.nftables import Nftables
-from orch_network.rules import ROUTER_BACKENDS
 from orch_proto import objects_pb2, types_pb2
 
 

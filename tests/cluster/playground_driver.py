@@ -19,10 +19,10 @@ from typing import TypeVar
 
 import grpc
 
-from orch_cli.playground.layout import Layout, NodePlace
-from orch_cli.playground.leftovers import cgroup_folders
-from orch_cli.playground.power import MODULES, processes_of, processes_of_part
-from orch_cli.playground.processes import ProcessId, identify
+from orch_playground.layout import Layout, NodePlace
+from orch_playground.leftovers import cgroup_folders
+from orch_playground.power import MODULES, processes_of, processes_of_part
+from orch_playground.processes import ProcessId, identify
 from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
 
 ORCH = Path(sys.executable).with_name("orch")

@@ -23,7 +23,7 @@ from cluster.consensus_workload import Client, Ran, acknowledged, run_clients
 from cluster.playground_driver import ORCH, Playground, own_subnet, wait_for
 from linearizability.explain import NotLinearizable
 from linearizability.history import History, saved_on_failure
-from orch_cli.playground.power import processes_of_part
+from orch_playground.power import processes_of_part
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 from orch_proto.control_pb2_grpc import ControlStub
 

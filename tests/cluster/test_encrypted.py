@@ -11,7 +11,7 @@ import pytest
 
 from cluster.conftest import build_test_image
 from cluster.playground_driver import Playground, on_node, own_subnet, wait_for
-from orch_network.features import can_encrypt
+from orch_network.host.features import can_encrypt
 
 WORD = "nobody-reads-this"
 STACK = f"""

@@ -17,7 +17,7 @@ import pytest
 
 import leaks
 from cluster.playground_driver import ORCH, Playground, command_line, own_subnet, task_processes, wait_for
-from orch_cli.playground.processes import all_pids, identify
+from orch_playground.processes import all_pids, identify
 from orch_proto import types_pb2
 
 pytestmark = pytest.mark.slow

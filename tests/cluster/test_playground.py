@@ -18,9 +18,9 @@ import pytest
 import leaks
 from cluster.conftest import standing
 from cluster.playground_driver import ORCH, Playground, on_node, own_subnet, task_processes, wait_for
-from orch_cli.playground import record, tools
-from orch_cli.playground.delay_line import tap_name
-from orch_cli.playground.processes import in_network_namespace
+from orch_playground import record, tools
+from orch_playground.delay_line import tap_name
+from orch_playground.processes import in_network_namespace
 from orch_proto import types_pb2
 
 pytestmark = pytest.mark.slow

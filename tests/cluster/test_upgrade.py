@@ -21,7 +21,7 @@ import pytest
 from cluster import playground_driver
 from cluster.conftest import build_test_image, standing
 from cluster.playground_driver import ORCH, Playground, own_subnet, task_processes, wait_for
-from orch_agent.upgrade import network_process_ids
+from orch_agent.daemon.upgrade import network_process_ids
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previous release needs Python 3.11 to 3.13")
 

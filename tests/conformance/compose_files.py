@@ -18,10 +18,10 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from orch_cli.commands.stack_files import add_file_options, read_files
-from orch_cli.compose.loader import build_stack, load_model
-from orch_cli.compose.report import ComposeError
+from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.errors import CliError
+from orch_compose.loader import build_stack, load_model
+from orch_compose.syntax.report import ComposeError
 from orch_manager.control import validation
 
 TIMEOUT_S = 60

@@ -16,23 +16,27 @@ import yaml
 from google.protobuf.message import DecodeError
 
 from fuzz.mutator import encode
-from orch_agent.build import expand, mount_specs, parser, stages
-from orch_agent.build.errors import BuildError
-from orch_agent.images import compression, model, reference
-from orch_agent.images.errors import ImageError
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.registry import challenges, manifests
-from orch_agent.images.store import ImageStore
-from orch_agent.images.tarstream import TarStream
-from orch_cli.compose import dotenv, loader
-from orch_cli.compose.report import ComposeError
-from orch_cli.compose.sources import SourceFile
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
+from orch_compose import loader
+from orch_compose.sources import SourceFile
+from orch_compose.syntax import dotenv
+from orch_compose.syntax.report import ComposeError
+from orch_images import manifests, model, reference
+from orch_images.build_errors import BuildError
+from orch_images.dockerfile import expand, mount_specs, parser, stages
+from orch_images.errors import ImageError
+from orch_images.limits import UnpackLimits
+from orch_images.registry import challenges
+from orch_images.store import ImageStore
+from orch_images.tar import compression
+from orch_images.tar.reader import TarStream
 from orch_manager.control import validation
-from orch_manager.scheduler import constraints
+from orch_manager.control_loops.scheduler import constraints
+from orch_model import platforms
+from orch_model.build import file_patterns, git_checkout, session
+from orch_model.templates import go_template
 from orch_network.dns import message
-from orch_proto import build_session, file_patterns, git_checkout, go_template, platforms
 from orch_proto.control_pb2 import BackupPart
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc import addresses, backups, certificates, tokens
@@ -251,7 +255,7 @@ TARGETS = {
         file_patterns.PatternError,
         [b"**/a*b\n!a/[^b-d]?\n/a/**/\\*\n# c"],
     ),
-    "build-frame": Target(build_session.parsed, build_session.SessionBroken, [b'[{"a": [1, 2.5, "b\\n", null]}]']),
+    "build-frame": Target(session.parsed, session.SessionBroken, [b'[{"a": [1, 2.5, "b\\n", null]}]']),
     "git-url": Target(
         text(git_checkout.parse),
         git_checkout.GitError,

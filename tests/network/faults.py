@@ -26,7 +26,6 @@ from orch_network.addresses import IPV4, IPV6, Family, format_address
 from orch_network.counters import Counters
 from orch_network.dns.resolver import Resolver
 from orch_network.dns.upstream import Upstream
-from orch_network.engine import Engine, Places
 from orch_network.errors import KernelError, NetworkFailure
 from orch_network.keeper_store import KeeperStore
 from orch_network.kernel import netns, syscalls
@@ -35,7 +34,8 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
 from orch_network.loop import Loop
 from orch_network.protocol import Endpoint, Network, PublishedPort, Remote, Service, Task, TaskAddress
-from orch_network.reconcile import reconcile, remove_everything, restore
+from orch_network.server.engine import Engine, Places
+from orch_network.server.reconcile import reconcile, remove_everything, restore
 
 _CLONE_NEWNS, _MS_PRIVATE_REC = 0x20000, 0x44000
 _CUT = 137

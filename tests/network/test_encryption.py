@@ -13,7 +13,7 @@ from network.conftest import Lab
 from network.netlab import FRONT, ask, inside, task, tool, udp_socket, until
 from orch_network.client import NetworkClient
 from orch_network.errors import Conflict
-from orch_network.features import can_encrypt
+from orch_network.host.features import can_encrypt
 from orch_network.protocol import NodeKey, Remote, Service
 
 A, B = "203.0.113.1", "203.0.113.2"

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.netlab import FRONT, ask, inside, task, until
-from orch_agent.upgrade import network_process_ids, replace_outdated_network_processes
+from orch_agent.daemon.upgrade import network_process_ids, replace_outdated_network_processes
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
 from orch_network.version import PROXY_VERSION_FILE

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, ask, inside, service, task, tool
-from orch_agent.host_routes import host_routes, watch_routes
+from orch_agent.host.routes import host_routes, watch_routes
 from orch_network.client import NetworkClient
 from orch_network.protocol import Task, TaskAddress
 

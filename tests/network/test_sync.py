@@ -10,10 +10,10 @@ import pytest
 
 from network.conftest import Lab
 from network.netlab import FRONT, addresses, resolve, task, until
-from orch_agent.assigned_network import Here
-from orch_agent.network_sync import NetworkSync
-from orch_agent.packets import JsonObject, PacketLink
-from orch_agent.worker.assignments import Delta, Holdings
+from orch_agent.assignments import Delta, Holdings
+from orch_agent.network.desired_state import Here
+from orch_agent.network.sync import NetworkSync
+from orch_agent.packet_client import JsonObject, PacketLink
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_proto.dispatcher_pb2 import ServiceEndpoints

@@ -11,8 +11,8 @@ import pytest
 
 from network.netlab import BACK, FRONT, ask, inside, ping, service, task, tool, tracked, udp_socket, until
 from orch_network.client import NetworkClient
+from orch_network.datapath.rules import ANSWER_MARK, MESH_ANSWER_MARK
 from orch_network.protocol import Network, PublishedPort, Task, TaskAddress
-from orch_network.rules import ANSWER_MARK, MESH_ANSWER_MARK
 from orch_network.store import WantedStore
 
 if TYPE_CHECKING:

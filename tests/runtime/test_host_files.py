@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.layer_limit import LayerLimit
+from orch_images.layers.size_limit import LayerLimit
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config.defaults import DEFAULT_MASKED_PATHS
 from runtime.oci_bundle import OciRoot

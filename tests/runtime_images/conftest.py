@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from building import FolderBuilder
-from orch_agent.build.runtime_runner import RuntimeStepRunner
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.kernel.descriptors import pidfd_open

@@ -9,14 +9,14 @@ import sys
 import threading
 from pathlib import Path
 
-from orch_agent.build.builder import Builder
-from orch_agent.build.contexts import ContextFolder
-from orch_agent.build.runner import StepCommand
-from orch_agent.build.runtime_runner import RuntimeStepRunner
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.registry.settings import Settings
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_images.build.builder import Builder
+from orch_images.build.contexts import ContextFolder
+from orch_images.build.runner import StepCommand
+from orch_images.layers.snapshots import Snapshots
+from orch_images.registry.pull import pull
+from orch_images.registry.settings import Settings
+from orch_images.store import ImageStore
 
 
 def build(root: Path, runner: RuntimeStepRunner, context: Path) -> None:

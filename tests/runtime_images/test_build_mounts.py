@@ -13,17 +13,17 @@ from pathlib import Path
 import pytest
 
 from building import FolderBuilder
-from orch_agent.build import service
-from orch_agent.build.errors import BuildError, DockerfileError, StepFailed
-from orch_agent.build.events import BuildEvent, EventKind
-from orch_agent.build.runner import RunSettings
-from orch_agent.build.service import Place
-from orch_agent.images.merged import MergedTree
-from orch_agent.images.model import ImageInfo
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs import build_session
+from orch_agent.image_jobs.build_session import Place
 from orch_cli.build import client
-from orch_cli.build.wish import Build
-from orch_proto.build_session import Session
+from orch_cli.build.request import Build
+from orch_images.build.events import BuildEvent, EventKind
+from orch_images.build.runner import RunSettings
+from orch_images.build_errors import BuildError, DockerfileError, StepFailed
+from orch_images.layers.merged import MergedTree
+from orch_images.model import ImageInfo
+from orch_images.store import ImageStore
+from orch_model.build.session import Session
 
 Context = Callable[..., Path]
 
@@ -226,7 +226,7 @@ def test_a_step_speaks_to_the_clients_ssh_agent(
                 time.sleep(0.01)
             ours, theirs = socket.socketpair()
             place = Place(store.root, Path(runtime_socket))
-            serving = threading.Thread(target=service.serve, args=(Session(theirs), place, lambda: None))
+            serving = threading.Thread(target=build_session.serve, args=(Session(theirs), place, lambda: None))
             serving.start()
             with ours:
                 client.build(Session(ours), Build(str(folder), image="t", agents={"default": str(agent)}), None)

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from building import FolderBuilder
-from orch_agent.build import step_containers
-from orch_agent.build.errors import BuildError, StepFailed
-from orch_agent.build.events import BuildEvent, EventKind
-from orch_agent.build.runtime_runner import RuntimeStepRunner
-from orch_agent.images.merged import MergedTree
-from orch_agent.images.model import ImageInfo
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs import step_containers
+from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_images.build.events import BuildEvent, EventKind
+from orch_images.build_errors import BuildError, StepFailed
+from orch_images.layers.merged import MergedTree
+from orch_images.model import ImageInfo
+from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 
 Context = Callable[..., Path]
@@ -153,10 +153,10 @@ def test_steps_are_repeated_only_from_the_first_change_on(
 
 BUILD = """
 import pathlib, sys
-from orch_agent.build.builder import Builder
-from orch_agent.build.contexts import ContextFolder
-from orch_agent.build.runtime_runner import RuntimeStepRunner
-from orch_agent.images.store import ImageStore
+from orch_images.build.builder import Builder
+from orch_images.build.contexts import ContextFolder
+from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_images.store import ImageStore
 builder = Builder(ImageStore(pathlib.Path(sys.argv[1]), durable=False), RuntimeStepRunner(sys.argv[2]))
 def tell(event):
     print(event.kind.value, event.text, flush=True)

@@ -8,9 +8,9 @@ from pathlib import Path
 import yaml
 
 from building import FolderBuilder
-from orch_agent.build.contexts import ContextFolder
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
+from orch_images.build.contexts import ContextFolder
+from orch_images.layers.snapshots import Snapshots
+from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import compile_config, default_config
 from orch_runtime.plan import OverlayRootfs

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from building import FolderBuilder
-from orch_agent.build import step_containers
-from orch_agent.build.build_cache import BuildCache
-from orch_agent.build.runtime_runner import RuntimeStepRunner
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.registry.settings import Settings
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs import step_containers
+from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_images.build.build_cache import BuildCache
+from orch_images.layers.snapshots import Snapshots
+from orch_images.registry.pull import pull
+from orch_images.registry.settings import Settings
+from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import Unavailable
 from unit.images.archives import docker_save, entry, folder, tar

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.mount_points import MountPoints
-from orch_agent.volumes import VolumeError
+from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.store import VolumeError
+from orch_model.volume_drivers import FileSystem
 from orch_proto import defaults
-from orch_proto.volume_drivers import FileSystem
 from orch_runtime.kernel.mounts import mount
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")

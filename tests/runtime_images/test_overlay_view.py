@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.extract import Extractor
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.merged import Attributes, LayerWriter, MergedTree
-from orch_agent.images.tarstream import TarStream
-from orch_agent.images.tarwrite import write_layer
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
+from orch_images.layers.pack import write_layer
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import TarStream
 
 # Changes a mounted overlay at random and prints what it then shows; the mounts are gone with the namespace.
 SCRIPT = r"""

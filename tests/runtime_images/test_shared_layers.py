@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.build.errors import BuildError
-from orch_agent.build.runner import StepCommand
-from orch_agent.build.runtime_runner import RuntimeStepRunner
-from orch_agent.disk_usage import disk_usage
-from orch_agent.images import files
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
-from orch_agent.volumes import VolumeStore
+from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_agent.observability.disk_usage import disk_usage
+from orch_agent.volumes.store import VolumeStore
+from orch_images import files
+from orch_images.build.runner import StepCommand
+from orch_images.build_errors import BuildError
+from orch_images.layers.snapshots import Snapshots
+from orch_images.store import ImageStore
 from unit.images.archives import entry, folder, tar
 
 MEBIBYTE = 1024 * 1024

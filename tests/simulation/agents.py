@@ -7,15 +7,15 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from orch_agent.worker import alone
-from orch_manager import tasks as states
+from orch_agent.worker import offline_restarts
+from orch_manager import task_states as states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.hub import Hub
 from orch_manager.dispatcher.session import Session
 from orch_manager.store.errors import StoreError
+from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
-from orch_proto.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
@@ -101,10 +101,12 @@ class SimulatedAgent:
             if loop.time() - self._heard_s < defaults.ALONE_AFTER_MS / 1000:
                 continue
             present = [self._as_it_is(local) for local in self._local.values()]
-            for task in alone.successors(present, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new):
-                self._made[task.id] = alone.as_told(task)
+            for task in offline_restarts.successors(
+                present, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new
+            ):
+                self._made[task.id] = offline_restarts.as_told(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
-            turns = alone.whose_turn_has_come(
+            turns = offline_restarts.whose_turn_has_come(
                 present, alone_since_ms=int(self._heard_s * 1000), now_ms=int(loop.time() * 1000)
             )
             for task_id in turns:

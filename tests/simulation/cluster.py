@@ -7,13 +7,13 @@ import random
 from contextlib import suppress
 from pathlib import Path
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import IdSource
 from orch_manager.process import Manager, Options
 from orch_manager.store.schema import unwrap
 from orch_manager.store.watch import Watch
+from orch_model.modes import is_global, slot_of
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveStackRequest, ScaleServicesRequest, ServiceScale
-from orch_proto.modes import is_global, slot_of
 from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec
 from orch_raft.engine import Engine, Observer, StateMachine

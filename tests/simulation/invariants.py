@@ -5,11 +5,11 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import Reader
 from orch_manager.store.watch import Resync, Watch
-from orch_proto.modes import slot_of
+from orch_model.modes import slot_of
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.types_pb2 import UpdateOrder
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from google.protobuf import text_format
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.dispatcher import statuses
 from orch_proto.dispatcher_pb2 import StatusBatch

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from orch_cli.output.services import replicas_text
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.store.transaction import Transaction
+from orch_model.generic_resources import parse_offers
 from orch_proto.control_pb2 import ApplyStackRequest
-from orch_proto.generic_resources import parse_offers
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, NodeAvailability, ServiceSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, RESTART_CONDITION_NONE, TaskState

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.dispatcher.endpoints import describe
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults

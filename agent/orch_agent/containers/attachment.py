@@ -12,14 +12,14 @@ import os
 import socket
 from pathlib import Path
 
-from orch_agent.containers.caller import Caller
+from orch_agent.client_stream import Caller
 from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import CallerStreams
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.controller import TaskController
+from orch_model.support import logs
 from orch_proto import node_pb2 as calls
-from orch_rpc import logs
 from orch_runtime import names
 
 log = logs.get("containers")

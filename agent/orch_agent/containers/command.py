@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from typing import Any
 
-from orch_agent.containers.caller import Caller
+from orch_agent.client_stream import Caller
 from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import CallerStreams

@@ -1,6 +1,6 @@
 """A connection to the supervisor for one caller's command alone: what was started on it ends with it.
 
-The agent's own link (`orch_agent.packets`) is made again when it breaks and its calls are repeated; a command on
+The agent's own link (`orch_agent.packet_client`) is made again when it breaks and its calls are repeated; a command on
 somebody's terminal cannot be repeated, and must not outlive who asked for it.
 """
 

@@ -9,7 +9,7 @@ import sys
 from contextlib import suppress
 from typing import Self
 
-from orch_agent.containers.caller import Caller
+from orch_agent.client_stream import Caller
 from orch_agent.containers.conversation import Conversation
 from orch_agent.errors import RelayFailed
 from orch_proto import node_pb2 as calls

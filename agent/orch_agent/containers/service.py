@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
+from orch_agent.client_stream import Caller, Stream
 from orch_agent.containers.attachment import Attachment
-from orch_agent.containers.caller import Caller, Stream
 from orch_agent.containers.command import Command
 from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.copying import Copy, open_root

@@ -9,7 +9,7 @@ import struct
 import termios
 from abc import ABC, abstractmethod
 
-from orch_agent.containers.caller import Caller
+from orch_agent.client_stream import Caller
 from orch_agent.containers.descriptors import read_some, write_all
 from orch_proto import node_pb2 as calls
 

@@ -14,19 +14,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from orch_agent.assigned_network import Here, network_wanted, services_on_networks
-from orch_agent.doctor import own, packets, plan
+from orch_agent.assignments import Holdings
+from orch_agent.doctor import own, plan
 from orch_agent.doctor.namespaces import run_inside
-from orch_agent.doctor.packets import SMALL_BYTES, Packet
 from orch_agent.doctor.responder import PORT, Responder, listening_sockets
 from orch_agent.errors import AgentError, LinkLost, LinkRefused
-from orch_agent.overlay_mtu import interface_with, overhead_bytes, overlay_mtu
-from orch_agent.packets import PacketLink
-from orch_agent.worker.assignments import Holdings
+from orch_agent.network import probe_packets
+from orch_agent.network.desired_state import Here, network_wanted, services_on_networks
+from orch_agent.network.mtu import interface_with, overhead_bytes, overlay_mtu
+from orch_agent.network.probe_packets import SMALL_BYTES, Packet
+from orch_agent.packet_client import PacketLink
+from orch_model.support import logs
 from orch_network import protocol
 from orch_network.errors import KernelError
 from orch_proto import node_pb2 as calls
-from orch_rpc import logs
 from orch_rpc.addresses import Address, parse_address
 
 log = logs.get("doctor")
@@ -202,7 +203,9 @@ class NetworkDoctor:
         interface = interface_with(own_address)
         largest = interface[1] if interface is not None else self._here.mtu + overhead_bytes(own_address)
         mtus, closed = await asyncio.gather(
-            asyncio.to_thread(packets.path_mtu, [node.data_path_address for node in by_address.values()], largest),
+            asyncio.to_thread(
+                probe_packets.path_mtu, [node.data_path_address for node in by_address.values()], largest
+            ),
             self._closed_ports([node for node in by_address.values() if node.answers and node.manager_address]),
         )
         # Networks follow what passes on the way to other nodes, so no task sends more than that.
@@ -244,10 +247,10 @@ class NetworkDoctor:
 
         def probe() -> tuple[set[str], set[str], set[str]]:
             sent = [Packet(address, size) for address in largest for size in (SMALL_BYTES, largest[address])]
-            back = packets.echo(sent, PORT)
+            back = probe_packets.echo(sent, PORT)
             small = {packet.address for packet in back}
             full = {packet.address for packet in back if packet.size_bytes == largest[packet.address]}
-            return small, full, packets.streams(full, PORT)
+            return small, full, probe_packets.streams(full, PORT)
 
         return await run_inside(self._open.namespace, probe)
 
@@ -257,7 +260,8 @@ class NetworkDoctor:
             return set()
         sent = [Packet(address, SMALL_BYTES) for address in answering]
         return {
-            packet.address for packet in await run_inside(self._open.namespace, lambda: packets.ping(sent, tries=3))
+            packet.address
+            for packet in await run_inside(self._open.namespace, lambda: probe_packets.ping(sent, tries=3))
         }
 
     @staticmethod

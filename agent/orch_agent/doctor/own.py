@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from orch_agent.assigned_network import Here, services_on_networks, spans_nodes
-from orch_agent.doctor import packets
+from orch_agent.assignments import Holdings
 from orch_agent.doctor.namespaces import run_inside
-from orch_agent.overlay_mtu import encryption_bytes, overhead_bytes
-from orch_agent.worker.assignments import Holdings
+from orch_agent.network import probe_packets
+from orch_agent.network.desired_state import Here, services_on_networks, spans_nodes
+from orch_agent.network.mtu import encryption_bytes, overhead_bytes
+from orch_model.network.data_path import ports_between_nodes
 from orch_network import limits
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_network.errors import KernelError
 from orch_proto import node_pb2 as calls
-from orch_proto.data_path import ports_between_nodes
 
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 _NO_NAME: Final = "orch-doctor.invalid"
@@ -42,7 +42,7 @@ async def complaints_about_resolvers() -> list[calls.NodeComplaint]:
         servers = parse_resolv_conf(_RESOLV_CONF.read_text(encoding="utf-8", errors="replace"))
     except OSError:
         servers = ()
-    answers = await asyncio.gather(*(asyncio.to_thread(packets.resolve, server, _NO_NAME) for server in servers))
+    answers = await asyncio.gather(*(asyncio.to_thread(probe_packets.resolve, server, _NO_NAME) for server in servers))
     return resolver_complaints({server: answer is not None for server, answer in zip(servers, answers, strict=True)})
 
 
@@ -109,7 +109,7 @@ async def complaints_about_names(wanted: Iterable[Lookup]) -> list[calls.NodeCom
 async def _fails(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None:
     # A task that ended meanwhile has no namespace.
     with suppress(OSError, KernelError):
-        answer = await run_inside(lookup.namespace, lambda: packets.resolve(limits.DNS_ADDRESS, lookup.name))
+        answer = await run_inside(lookup.namespace, lambda: probe_packets.resolve(limits.DNS_ADDRESS, lookup.name))
         if answer is None or answer[1] == 0:
             return lookup, answer
     return None

@@ -8,7 +8,7 @@ import socket
 import zlib
 from typing import Any, Final
 
-from orch_agent.doctor.packets import STREAM_BYTES
+from orch_agent.network.probe_packets import STREAM_BYTES
 
 PORT: Final = 7
 """The echo port (RFC 862), in a network namespace that nothing else is in."""

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from orch_agent.rootless import slirp
+from orch_model.support import logs
 from orch_network.protocol import PublishedPort
-from orch_rpc import logs
 
 log = logs.get("rootless")
 LOOK_INTERVAL_S = 0.2  # a look is a comparison of two sets in memory

@@ -11,8 +11,8 @@ import os
 from collections.abc import Container
 from pathlib import Path
 
-from orch_rpc import logs
-from orch_rpc.state_files import sync_directory, write_file
+from orch_model.support import logs
+from orch_model.support.state_files import sync_directory, write_file
 
 log = logs.get("task")
 

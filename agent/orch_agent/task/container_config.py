@@ -10,14 +10,14 @@ from functools import lru_cache
 from typing import Any
 
 from orch_agent.errors import TaskFailure
-from orch_agent.images.model import ImageConfig
 from orch_agent.task import process
 from orch_agent.task.block_io import block_io
+from orch_images.model import ImageConfig
+from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
-from orch_proto.placeholders import NodeFacts
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, default_config
 from orch_runtime.config.default_seccomp import default_profile

@@ -6,11 +6,12 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 
 from orch_agent.errors import TaskFailure
-from orch_proto import defaults, file_templates
+from orch_model.templates import files
+from orch_model.templates.go_template import TemplateError
+from orch_model.templates.placeholders import NodeFacts, expand, facts_of
+from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.go_template import TemplateError
-from orch_proto.placeholders import NodeFacts, expand, facts_of
 
 
 class Contents:
@@ -73,7 +74,7 @@ class Contents:
             return value
 
         try:
-            return file_templates.fill(_text(stored.spec.data), value_of).encode(errors="surrogateescape")
+            return files.fill(_text(stored.spec.data), value_of).encode(errors="surrogateescape")
         except TemplateError as error:
             raise TaskFailure(
                 f"{name}: this node knows no placeholder {error}; is it of an older version?",

@@ -16,23 +16,23 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
-from orch_agent.host_ports import ports_in_host_mode
+from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.completions import Completions
-from orch_agent.task.ending import run_last_commands, send_signal, thaw
+from orch_agent.task.dependencies import Needs
+from orch_agent.task.draining import Departure
 from orch_agent.task.health import HealthView
 from orch_agent.task.hooks import run_hooks
-from orch_agent.task.leaving import Departure
 from orch_agent.task.limits import set_limits
-from orch_agent.task.needs import Needs
 from orch_agent.task.outcome import OOM_REMARK, completion_message
 from orch_agent.task.preparation import Preparation, Prepared
 from orch_agent.task.probing import next_view
 from orch_agent.task.record import Record, Records
+from orch_agent.task.stopping import run_last_commands, send_signal, thaw
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_rpc import logs
 
 log = logs.get("task")
 _T = TypeVar("_T")

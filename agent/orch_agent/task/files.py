@@ -14,10 +14,10 @@ from pathlib import Path, PurePosixPath
 from orch_agent.errors import TaskFailure
 from orch_agent.task import process
 from orch_agent.task.contents import Contents
+from orch_model.templates.placeholders import NodeFacts
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.placeholders import NodeFacts
 from orch_runtime.child.stage import COPIED_FILES_BYTES
 
 _LOCAL_HOSTS = """127.0.0.1\tlocalhost

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from orch_agent.images.model import HealthCheck
+from orch_images.model import HealthCheck
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 

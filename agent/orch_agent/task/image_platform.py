@@ -1,8 +1,8 @@
 """Which platform of a multi-platform image a task runs."""
 
-from orch_agent.images.host_platform import host_platform
+from orch_images.host_platform import host_platform
+from orch_model.platforms import ImagePlatform, can_run
 from orch_proto.objects_pb2 import Task
-from orch_proto.platforms import ImagePlatform, can_run
 
 
 def task_platform(task: Task) -> str:

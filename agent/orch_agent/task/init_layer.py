@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from orch_agent.images.merged import Attributes, LayerWriter, PathProblem
+from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 
 
 def write_init_files(upper: str, lower: Sequence[str]) -> None:

@@ -11,41 +11,41 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
+from orch_agent.assignments import Holdings
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
-from orch_agent.host_ports import describe, try_ports
 from orch_agent.id_ranges import IdShift
-from orch_agent.images.errors import ImageError, ImageNotFound
-from orch_agent.images.model import ImageConfig, ImageInfo
-from orch_agent.images.selection import select
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
-from orch_agent.mount_points import MountPoints
-from orch_agent.packets import JsonObject, PacketLink
-from orch_agent.registry_logins import login_of
+from orch_agent.image_jobs.registry_logins import login_of
+from orch_agent.network.port_conflicts import describe, try_ports
+from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.runtime import ContainerRequest
 from orch_agent.task import files, mounts, process, userns
 from orch_agent.task.apparmor import AppArmor
 from orch_agent.task.binds import BindSource
 from orch_agent.task.container_config import container_config, user_of
+from orch_agent.task.dependencies import Needs, needs_of
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.image_platform import task_platform
 from orch_agent.task.init_layer import write_init_files
-from orch_agent.task.needs import Needs, needs_of
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.task.record import Records
-from orch_agent.volumes import VolumeError, VolumeNotFound, VolumeStore
-from orch_agent.worker.assignments import Holdings
+from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
+from orch_images.errors import ImageError, ImageNotFound
+from orch_images.layers.snapshots import Snapshots
+from orch_images.model import ImageConfig, ImageInfo
+from orch_images.selection import select
+from orch_images.store import ImageStore
+from orch_model.image_mounts import image_mounts, mounted_image
+from orch_model.network.families import by_family
+from orch_model.node_policy import Policy
+from orch_model.support import logs
+from orch_model.templates.placeholders import NodeFacts, hostname_problem
+from orch_model.volume_drivers import file_system_of
 from orch_network import protocol as network_protocol
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.families import by_family
-from orch_proto.image_mounts import image_mounts, mounted_image
-from orch_proto.node_policy import Policy
-from orch_proto.placeholders import NodeFacts, hostname_problem
-from orch_proto.volume_drivers import file_system_of
-from orch_rpc import logs
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LogOptions, OverlayRootfs
 from orch_runtime.signals import signal_number

@@ -10,12 +10,12 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.binds import BindRefused, BindSource, check_source
 from orch_agent.task.mounts import expanded_file_system
 from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
+from orch_model import privileges
+from orch_model.compatibility import has_unknown_fields
+from orch_model.node_policy import Policy, how_to_allow
+from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
-from orch_proto import privileges
 from orch_proto import types_pb2 as types
-from orch_proto.compatibility import has_unknown_fields
-from orch_proto.node_policy import Policy, how_to_allow
-from orch_proto.placeholders import NodeFacts, expand
 
 
 def check_policy(

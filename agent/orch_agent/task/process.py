@@ -6,11 +6,11 @@ image's.
 
 from __future__ import annotations
 
-from orch_agent.images.model import ImageConfig
+from orch_images.model import ImageConfig
+from orch_model.generic_resources import values_by_kind
+from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
-from orch_proto.generic_resources import values_by_kind
-from orch_proto.placeholders import NodeFacts, expand
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Mapping
 
 from orch_agent.errors import TaskFailure
-from orch_agent.images.layer_limit import CHECK_INTERVAL_S, LayerLimit
-from orch_agent.images.snapshots import Snapshots
 from orch_agent.task.controller import TaskController
+from orch_images.layers.size_limit import CHECK_INTERVAL_S, LayerLimit
+from orch_images.layers.snapshots import Snapshots
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 

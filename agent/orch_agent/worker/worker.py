@@ -7,24 +7,24 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from orch_agent.build import step_containers
+from orch_agent.assignments import Assignments, Holdings
 from orch_agent.errors import LinkLost, LinkRefused
-from orch_agent.network_sync import NetworkSync
-from orch_agent.node_state import new_id
-from orch_agent.packets import JsonObject
+from orch_agent.host.membership import new_id
+from orch_agent.image_jobs import step_containers
+from orch_agent.network.sync import NetworkSync
+from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_of
 from orch_agent.task.controller import Surroundings, TaskController, now_ms
 from orch_agent.task.preparation import Preparation
 from orch_agent.task.record import Record, Records
-from orch_agent.worker import alone
-from orch_agent.worker.assignments import Assignments, Holdings
+from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
+from orch_model.restart import stop_wait_ms
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.restart import stop_wait_ms
-from orch_rpc import logs
 from orch_runtime import protocol as runtime_protocol
 
 ALONE_LOOK_S = 0.5
@@ -141,7 +141,7 @@ class Worker:
             task = self.held.tasks.get(task_id)
             if task_id in self._own:
                 # It may not have been told of these yet, or the answer was lost.
-                self._reporter.report_made(alone.as_told(controller.task))
+                self._reporter.report_made(offline_restarts.as_told(controller.task))
                 self._reporter.report(task_id, controller.as_it_is().status)
             elif task is None:
                 self._give_up(task_id)
@@ -228,7 +228,7 @@ class Worker:
 
     def _replace_ended(self) -> None:
         present = [controller.as_it_is() for controller in self.controllers.values()]
-        made = alone.successors(present, self._told, now_ms=self._clock_ms(), new_id=new_id)
+        made = offline_restarts.successors(present, self._told, now_ms=self._clock_ms(), new_id=new_id)
         for task in made:
             old = self.controllers[task.replaces]
             log.info("task.replaced_alone", old=old.task.id, new=task.id, service=task.service_name, slot=task.slot)
@@ -236,12 +236,12 @@ class Worker:
             self._records.write_task(task, old.needs)
             self._make_own(task)
             self._begin(TaskController(task, self._around, record=Record(task, None, old.needs)))
-        for task_id in alone.superfluous([*present, *made], self._own) if made else ():
+        for task_id in offline_restarts.superfluous([*present, *made], self._own) if made else ():
             self._drop_own(task_id)
 
     def _make_own(self, task: objects.Task) -> None:
         self._own.add(task.id)
-        self._reporter.report_made(alone.as_told(task))
+        self._reporter.report_made(offline_restarts.as_told(task))
 
     def _drop_own(self, task_id: str) -> None:
         """Takes an ended task out of the middle of a chain that the leader has not seen yet."""
@@ -263,7 +263,7 @@ class Worker:
                 # Only the length of the delay is reliable: its end was computed on another clock, or before a step.
                 known_for_ms = int((time.monotonic() - self.controllers[waiting.id].known_since_s) * 1000)
                 waiting.not_before_unix_ms += now - known_for_ms - waiting.meta.created_at_unix_ms
-        for task_id in alone.whose_turn_has_come(present, alone_since_ms=now - lost_for_ms, now_ms=now):
+        for task_id in offline_restarts.whose_turn_has_come(present, alone_since_ms=now - lost_for_ms, now_ms=now):
             controller = self.controllers[task_id]
             task = objects.Task()
             task.CopyFrom(controller.task)

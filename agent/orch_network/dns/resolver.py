@@ -11,12 +11,12 @@ from functools import partial
 
 from orch_network import limits
 from orch_network.counters import Counters
+from orch_network.datapath.task_namespace import ResolverSockets
 from orch_network.dns import message, zone
-from orch_network.dns.kept import KeptAnswers
+from orch_network.dns.cache import KeptAnswers
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.upstream import Servers, Upstream
 from orch_network.loop import Loop, Timer
-from orch_network.tasknet import ResolverSockets
 
 _UDP_BURST = 32
 """Queries of one task in a row, before others have their turn."""

@@ -28,9 +28,9 @@ from orch_network.kernel.inotify import watch_folder
 from orch_network.limits import PROXY_DRAIN_S
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
+from orch_network.proxy.desired import FILE_NAME, ProxiedPort, read_ports
 from orch_network.proxy.header import header
 from orch_network.proxy.relay import Connection, Pipes
-from orch_network.proxy.wanted import FILE_NAME, ProxiedPort, read_ports
 from orch_network.version import PROXY_VERSION_FILE, installed_version
 
 MAX_CONNECTIONS: Final = 16_384

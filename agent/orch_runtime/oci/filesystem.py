@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-    from orch_runtime.oci.mount_options import OciMount
-    from orch_runtime.oci.spec import ContainerSpec
+    from orch_runtime.oci.config.mount_options import OciMount
+    from orch_runtime.oci.config.spec import ContainerSpec
 
 _STRICT_TARGETS = ("/proc", "/sys", "/dev")
 _HARDENED = mounts.MOUNT_ATTR_RDONLY | mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC

@@ -12,7 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from orch_runtime.oci.spec import Hook
+    from orch_runtime.oci.config.spec import Hook
 
 DEFAULT_TIMEOUT_S = 120
 _POLL_S = 0.005

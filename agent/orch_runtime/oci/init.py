@@ -18,7 +18,7 @@ from orch_runtime.errors import KernelError, StartFailed
 from orch_runtime.kernel import mounts
 from orch_runtime.kernel import process as kernel
 from orch_runtime.oci import filesystem, program
-from orch_runtime.oci.spec import CLONE_NEWTIME, NAMESPACES, ContainerSpec
+from orch_runtime.oci.config.spec import CLONE_NEWTIME, NAMESPACES, ContainerSpec
 from orch_runtime.values import read_json, value, write_json
 
 TYPE_CHECKING = False
@@ -221,7 +221,7 @@ def _load_modules(setup: Setup) -> None:
     if spec.hooks:
         __import__("orch_runtime.oci.hooks")
     if spec.memory_policy is not None:
-        __import__("orch_runtime.oci.scheduling")
+        __import__("orch_runtime.oci.config.scheduling")
     program.load_modules(spec.process, setup.console, setup.seccomp)
 
 
@@ -260,7 +260,7 @@ def _become_program(setup: Setup, state: bytes, attributes_fd: int) -> None:
     path = program.find_program(plan["args"], env)
     program.set_rlimits(plan["rlimits"])
     if setup.spec.memory_policy is not None:
-        from orch_runtime.oci.scheduling import set_memory_policy  # noqa: PLC0415 -- see _load_modules
+        from orch_runtime.oci.config.scheduling import set_memory_policy  # noqa: PLC0415 -- see _load_modules
 
         set_memory_policy(setup.spec.memory_policy)
     give_streams(user["uid"], user["gid"])

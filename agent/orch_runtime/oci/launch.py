@@ -14,9 +14,9 @@ from orch_runtime.kernel import process as kernel
 from orch_runtime.kernel.user_namespace import in_user_namespace
 from orch_runtime.oci import filesystem, init
 from orch_runtime.oci.cgroup import ContainerCgroup
-from orch_runtime.oci.process_spec import no_effect
+from orch_runtime.oci.config.process import no_effect
+from orch_runtime.oci.config.spec import ContainerSpec, read_spec
 from orch_runtime.oci.program import drop_missing_capabilities
-from orch_runtime.oci.spec import ContainerSpec, read_spec
 from orch_runtime.oci.state import CONFIG_FILE, START_SOCKET, Record, Store, oci_state, process_state
 from orch_runtime.values import read_json, replace, value, write_json
 

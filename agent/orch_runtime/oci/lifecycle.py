@@ -15,7 +15,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from orch_runtime.oci.spec import Hook
+    from orch_runtime.oci.config.spec import Hook
 
 _START_TIMEOUT_S = 300.0
 _END_TIMEOUT_S = 10.0
@@ -28,7 +28,7 @@ def hooks_of(store: Store, record: Record, stage: str) -> tuple[Hook, ...]:
         config = store.config(record.id)
         if not (config.get("hooks") or {}).get(stage):
             return ()
-        from orch_runtime.oci.spec import read_spec  # noqa: PLC0415 -- few containers have hooks
+        from orch_runtime.oci.config.spec import read_spec  # noqa: PLC0415 -- few containers have hooks
 
         return read_spec(config, record.bundle).hooks.get(stage, ())
     except (OSError, ValueError, AttributeError, InvalidConfig):
@@ -36,7 +36,7 @@ def hooks_of(store: Store, record: Record, stage: str) -> tuple[Hook, ...]:
 
 
 def _hand_on_listener(store: Store, record: Record, rights: Sequence[tuple[int, int, bytes]]) -> None:
-    from orch_runtime.oci.call_listener import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
+    from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
 
     try:
         hand_on(rights, store.config(record.id)["linux"]["seccomp"], record, record.pid)

@@ -11,12 +11,12 @@ import os
 import select
 
 from orch_runtime.kernel.descriptors import pidfd_open
-from orch_runtime.oci.mount_options import OciMount
+from orch_runtime.oci.config.mount_options import OciMount
 from orch_runtime.values import replace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.oci.spec import ContainerSpec
+    from orch_runtime.oci.config.spec import ContainerSpec
     from orch_runtime.oci.state import Record
 
 FOLDER = "notify"

@@ -18,7 +18,7 @@ from orch_runtime.kernel import process as kernel
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     Filter = tuple[bytes, int]
-    from orch_runtime.oci.process_spec import ProcessSpec
+    from orch_runtime.oci.config.process import ProcessSpec
 
 
 def load_modules(spec: ProcessSpec, console_fd: int, seccomp: Filter | None) -> None:
@@ -31,7 +31,7 @@ def load_modules(spec: ProcessSpec, console_fd: int, seccomp: Filter | None) -> 
     if seccomp is not None:
         __import__("orch_runtime.kernel.seccomp")
     if spec.io_priority is not None or spec.scheduler is not None:
-        __import__("orch_runtime.oci.scheduling")
+        __import__("orch_runtime.oci.config.scheduling")
     load_no_more_modules()
 
 
@@ -132,7 +132,7 @@ def set_scheduling(spec: ProcessSpec) -> None:
     """Set how the program gets its turns at processors and disks."""
     if spec.io_priority is None and spec.scheduler is None:
         return
-    from orch_runtime.oci import scheduling  # noqa: PLC0415 -- see load_modules
+    from orch_runtime.oci.config import scheduling  # noqa: PLC0415 -- see load_modules
 
     if spec.io_priority is not None:
         scheduling.set_io_priority(spec.io_priority)

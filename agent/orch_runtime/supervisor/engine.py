@@ -26,9 +26,9 @@ from orch_runtime.errors import (
 from orch_runtime.kernel.descriptors import pidfd_send_signal
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
-from orch_runtime.supervisor.estate import END_PREFIX
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
+from orch_runtime.supervisor.handover import END_PREFIX
 from orch_runtime.supervisor.launch import check_plan, hand_over, restrict_mknod
 from orch_runtime.supervisor.logs import LogPump
 

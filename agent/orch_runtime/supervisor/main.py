@@ -16,8 +16,8 @@ from orch_runtime.kernel import process
 from orch_runtime.log import INFO, log
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.engine import Engine
-from orch_runtime.supervisor.estate import inherit, leave_estate
 from orch_runtime.supervisor.execs import Execs
+from orch_runtime.supervisor.handover import inherit, leave_estate
 from orch_runtime.supervisor.loop import Loop
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.recovery import recover

@@ -14,9 +14,9 @@ from orch_runtime.kernel.descriptors import pidfd_open
 from orch_runtime.supervisor.children import Child
 from orch_runtime.supervisor.container import Container, load_container
 from orch_runtime.supervisor.engine import Engine, unix_ms
-from orch_runtime.supervisor.estate import END_PREFIX
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.handover import END_PREFIX
 from orch_runtime.supervisor.listeners import restore as restore_listeners
 from orch_runtime.supervisor.logs import LogPump
 

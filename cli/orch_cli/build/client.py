@@ -1,4 +1,4 @@
-"""Has a node build an image: the conversation of `orch_proto.build_session`, from the client's side."""
+"""Has a node build an image: the conversation of `orch_model.build.session`, from the client's side."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import os
 import stat
 
 from orch_cli.build.listing import list_folder, read_ignore_rules
-from orch_cli.build.wish import is_remote
+from orch_cli.build.request import is_remote
 from orch_cli.errors import CliError
-from orch_proto import build_session as protocol
-from orch_proto.build_session import Session, SessionBroken
+from orch_model.build import session as protocol
+from orch_model.build.session import Session, SessionBroken
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from typing import Any, Protocol
 
     from orch_cli.build.listing import Entry
-    from orch_cli.build.wish import Build
+    from orch_cli.build.request import Build
 
     class Progress(Protocol):
         """Shows what happens."""

@@ -11,10 +11,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from orch_cli.build.listing import IGNORE_FILE
+from orch_cli.build.request import Build, is_remote
 from orch_cli.build.ssh import read_agents
-from orch_cli.build.wish import Build, is_remote
 from orch_cli.errors import CliError
-from orch_proto import git_checkout
+from orch_model.build import git_checkout
 
 _PASSPHRASE_TIMEOUT_S = 120
 

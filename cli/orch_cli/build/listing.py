@@ -10,15 +10,15 @@ import os
 import stat
 import time
 
-from orch_cli.build.wish import read_bytes
+from orch_cli.build.request import read_bytes
 from orch_cli.errors import CliError
-from orch_proto.build_session import CONTEXT_BYTES_MAX, ENTRIES_MAX
+from orch_model.build.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
-    from orch_proto.file_patterns import IgnoreRules
+    from orch_model.build.file_patterns import IgnoreRules
 
     Entry = list[str | int]
 
@@ -38,7 +38,7 @@ def read_ignore_rules(folder: str, dockerfile: str) -> IgnoreRules | None:
         if not os.path.exists(path):
             continue
         data = read_bytes(path, _IGNORE_BYTES, "correct or remove it")
-        from orch_proto.file_patterns import IgnoreRules, PatternError
+        from orch_model.build.file_patterns import IgnoreRules, PatternError
 
         try:
             return IgnoreRules(data.decode("utf-8-sig").splitlines())

@@ -11,12 +11,12 @@ from _socket import (  # what `socket` is made of: the module itself takes longe
 
 from orch_cli.build.client import build
 from orch_cli.local_socket import plain_socket
-from orch_proto.build_session import SOCKET_NAME, Session
+from orch_model.build.session import SOCKET_NAME, Session
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_cli.build.client import Progress
-    from orch_cli.build.wish import Build
+    from orch_cli.build.request import Build
 
 
 def connect(host: str) -> socket | None:

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 from orch_cli.build.client import build
 from orch_cli.connection import calling
 from orch_cli.errors import CliError
+from orch_model.build.session import Session, SessionBroken
 from orch_proto import defaults
-from orch_proto.build_session import Session, SessionBroken
 from orch_proto.control_pb2 import SendToNodeRequest, SendToNodeStart
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall, RelayInput
 from orch_rpc.errors import OrchError, from_call_error
 
 if TYPE_CHECKING:
     from orch_cli.build.client import Progress
-    from orch_cli.build.wish import Build
+    from orch_cli.build.request import Build
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 TIMEOUT_S = 3600.0 * 4  # a build may take long; it never takes for ever

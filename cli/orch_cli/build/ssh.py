@@ -7,10 +7,10 @@ import stat
 import threading
 from _socket import AF_UNIX, SHUT_RDWR, SOCK_STREAM, socket
 
-from orch_cli.build.wish import read_bytes
+from orch_cli.build.request import read_bytes
 from orch_cli.errors import UsageError
-from orch_proto import build_session as protocol
-from orch_proto.build_session import Session, SessionBroken
+from orch_model.build import session as protocol
+from orch_model.build.session import Session, SessionBroken
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 
-from orch_proto.file_patterns import component_regex
+from orch_model.build.file_patterns import component_regex
 
 _PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
 #: A variable, a quote or another escape character can hide a reference to a context.

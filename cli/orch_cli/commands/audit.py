@@ -8,10 +8,10 @@ import json
 import sys
 from typing import Final
 
-from orch_cli.commands.common import CALL_TIMEOUT_S, parse_filters
 from orch_cli.connection import control
 from orch_cli.errors import EXIT_ERROR, EXIT_OK
 from orch_cli.output.units import format_time
+from orch_cli.queries import CALL_TIMEOUT_S, parse_filters
 from orch_cli.reconnect import retrying
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditLogRequest, AuditRecord

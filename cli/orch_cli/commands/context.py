@@ -15,7 +15,7 @@ from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_j
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.verbs import Verb
-from orch_rpc.state_files import write_file
+from orch_model.support.state_files import write_file
 
 CONTEXTS: Final = Listing(
     columns=(
@@ -110,7 +110,7 @@ def _keep(context: Context, *, replace: bool) -> int:
     identity = _identity(context)  # refuses what does not belong together
     ContextStore().save(context, replace=replace)
     print(context.name)
-    from orch_cli.commands.common import note
+    from orch_cli.queries import note
 
     note(f"{identity.name} of cluster {identity.cluster_id}; use it with: orch context use {context.name}")
     return EXIT_OK
@@ -144,8 +144,8 @@ def _configure_name(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_use(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import note
     from orch_cli.local_socket import CONTEXT_VARIABLE, HOST_VARIABLE
+    from orch_cli.queries import note
 
     ContextStore().use(arguments.name)
     print(arguments.name)
@@ -219,7 +219,7 @@ def write_context(context: Context, path: str) -> None:
     Raises:
         UsageError: standard output is a terminal, or the file exists.
     """
-    from orch_cli.commands.common import note
+    from orch_cli.queries import note
 
     if path == "-":
         if sys.stdout.isatty():

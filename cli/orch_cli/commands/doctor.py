@@ -44,8 +44,8 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _subnet_clashes(stub: ControlAsyncStub) -> list[Finding]:
-    from orch_cli.commands.common import fetch
     from orch_cli.doctor.subnets import subnet_clashes
+    from orch_cli.queries import fetch
     from orch_proto.objects_pb2 import Network, Node
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_NODE
 
@@ -69,10 +69,10 @@ async def examine(stub: ControlAsyncStub) -> Examination:
     Raises:
         CliError: no node answers.
     """
-    from orch_cli.commands.common import fetch
     from orch_cli.doctor.diagnosis import Examination
+    from orch_cli.queries import fetch
+    from orch_model.node_status import node_problems
     from orch_proto import defaults, node_pb2
-    from orch_proto.node_status import node_problems
     from orch_proto.objects_pb2 import Cluster, Node, NodeState
     from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
 

@@ -10,9 +10,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, BinaryIO
 
-from orch_cli.compose.units import parse_duration_ms
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
+from orch_compose.syntax.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from orch_proto.node_pb2 import LogLine

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, UsageError
-from orch_cli.network_options import ENCRYPTED_OPTION, MTU_OPTION
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.verbs import Verb
-from orch_proto.decimals import is_decimal
+from orch_model.network.options import ENCRYPTED_OPTION, MTU_OPTION
+from orch_model.support.decimals import is_decimal
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Network, IPv6Network
@@ -38,9 +38,9 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import fetch, parse_filters
     from orch_cli.connection import control
     from orch_cli.output.units import format_time
+    from orch_cli.queries import fetch, parse_filters
     from orch_proto.objects_pb2 import Network
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK
 
@@ -127,7 +127,7 @@ def _take_mtu(options: dict[str, str]) -> int:
 
 def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
     """What was said of each subnet; gateways, ranges and auxiliary addresses go to the one that they lie in."""
-    from orch_cli.commands.common import parse_pairs
+    from orch_cli.queries import parse_pairs
     from orch_proto.types_pb2 import IpamPool
 
     pools = {_network("--subnet", text): IpamPool(subnet=text) for text in arguments.subnet}
@@ -158,8 +158,8 @@ def _network(option: str, text: str) -> IPv4Network | IPv6Network:
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import CALL_TIMEOUT_S, content, parse_pairs
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S, content, parse_pairs
     from orch_proto.control_pb2 import CreateRequest, Spec
     from orch_proto.objects_pb2 import Network
     from orch_proto.specs_pb2 import NetworkSpec
@@ -208,10 +208,10 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import fetch, for_each, get, nodes_by_id
     from orch_cli.connection import control
     from orch_cli.output.networks import members
     from orch_cli.output.objects import print_values, to_json
+    from orch_cli.queries import fetch, for_each, get, nodes_by_id
     from orch_proto.objects_pb2 import Network, Service, Task
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
@@ -235,7 +235,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
 
 def _refuse_predefined(verb: str, reference: str) -> None:
     """Raises OrchError for the names that stand for something on every node, and for no network of the cluster."""
-    from orch_proto.network_needs import PREDEFINED
+    from orch_model.network.features import PREDEFINED
     from orch_rpc.errors import InvalidArgument
 
     if reference in PREDEFINED:

@@ -46,8 +46,8 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import CALL_TIMEOUT_S, fetch, parse_filters
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S, fetch, parse_filters
     from orch_proto.control_pb2 import ClusterInfoRequest
     from orch_proto.objects_pb2 import Node
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
@@ -68,8 +68,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 def node_row(node: Node, own_id: str) -> dict[str, str]:
     """One row; the node that was asked has a star behind its id."""
     from orch_cli.output.units import format_memory
-    from orch_proto.generic_resources import values_by_kind
-    from orch_proto.node_status import node_problems, node_status
+    from orch_model.generic_resources import values_by_kind
+    from orch_model.node_status import node_problems, node_status
     from orch_proto.objects_pb2 import Reachability
     from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 
@@ -105,9 +105,9 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import fetch, for_each, nodes_by_id, parse_filters
     from orch_cli.connection import control
     from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+    from orch_cli.queries import fetch, for_each, nodes_by_id, parse_filters
     from orch_proto.objects_pb2 import Task
     from orch_proto.types_pb2 import OBJECT_KIND_TASK
 
@@ -130,8 +130,8 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
     """A node by reference; ``self`` is the one that was asked."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S, get
     from orch_cli.connection import calling
+    from orch_cli.queries import CALL_TIMEOUT_S, get
     from orch_proto.control_pb2 import ClusterInfoRequest
     from orch_proto.objects_pb2 import Node
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
@@ -150,9 +150,9 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import for_each
     from orch_cli.connection import control
     from orch_cli.output.objects import print_inspected
+    from orch_cli.queries import for_each
 
     found: list[Node] = []
     async with control(arguments.host) as stub:
@@ -189,8 +189,8 @@ def _add_force(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import parse_pairs
     from orch_cli.connection import control
+    from orch_cli.queries import parse_pairs
 
     labels = parse_pairs(arguments.label_add, "label")
     if not (
@@ -230,8 +230,8 @@ async def _change(
     hostname: str = "",
 ) -> None:
     """Reads the node, changes its specification, and writes it with the version that was read."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S, note
     from orch_cli.connection import calling
+    from orch_cli.queries import CALL_TIMEOUT_S, note
     from orch_proto.control_pb2 import Spec, UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
     from orch_rpc.errors import OutOfDate
@@ -279,8 +279,8 @@ def _configure_drain(parser: argparse.ArgumentParser) -> None:
 
 
 async def _set_availability(arguments: argparse.Namespace, word: str, *, force: bool = False) -> int:
-    from orch_cli.commands.common import for_each
     from orch_cli.connection import control
+    from orch_cli.queries import for_each
 
     async with control(arguments.host) as stub:
 
@@ -307,7 +307,7 @@ def _configure_info(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.cluster import print_node_info
+    from orch_cli.commands.cluster.lifecycle import print_node_info
 
     return await print_node_info(arguments.host, as_json=arguments.format == "json")
 

@@ -33,8 +33,8 @@ async def _run_demote(arguments: argparse.Namespace) -> int:
 
 
 async def _set_roles(arguments: argparse.Namespace, role: NodeRole.ValueType, word: str) -> int:
-    from orch_cli.commands.common import for_each, note
     from orch_cli.connection import control
+    from orch_cli.queries import for_each, note
 
     unwise: list[str] = []
     async with control(arguments.host) as stub:
@@ -52,9 +52,9 @@ async def _set_roles(arguments: argparse.Namespace, role: NodeRole.ValueType, wo
 
 async def _set_role(stub: ControlAsyncStub, reference: str, role: NodeRole.ValueType) -> tuple[bool, list[str]]:
     """Writes the wanted role; whether that changed something, and what is unwise about it."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S
     from orch_cli.commands.node import find_node
     from orch_cli.connection import calling
+    from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.control_pb2 import Spec, UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
     from orch_rpc.errors import OutOfDate
@@ -87,8 +87,8 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import CALL_TIMEOUT_S, for_each, note
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S, for_each, note
     from orch_proto.control_pb2 import RemoveRequest
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
 

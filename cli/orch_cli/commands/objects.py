@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from orch_cli.commands.common import CALL_TIMEOUT_S, for_each, get, kind_word
 from orch_cli.connection import calling, control
 from orch_cli.output.objects import print_inspected
+from orch_cli.queries import CALL_TIMEOUT_S, for_each, get, kind_word
 from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.types_pb2 import ObjectKind
 

@@ -32,7 +32,7 @@ def apply_policy_flags(arguments: argparse.Namespace, rules: PolicyRules) -> Non
     Raises:
         UsageError: a rule to remove does not exist.
     """
-    from orch_proto.privileges import normalize
+    from orch_model.privileges import normalize
 
     allow, deny, remove = (set(map(normalize, each)) for each in (arguments.allow, arguments.deny, arguments.policy_rm))
     if missing := sorted(remove - {*rules.allow, *rules.deny}):

@@ -30,8 +30,8 @@ _QUOTAS: Final = Listing(
 
 
 async def _info(stub: ControlAsyncStub) -> ClusterInfoResponse:
-    from orch_cli.commands.common import CALL_TIMEOUT_S
     from orch_cli.connection import calling
+    from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.control_pb2 import ClusterInfoRequest
 
     with calling("read the quotas"):
@@ -40,8 +40,8 @@ async def _info(stub: ControlAsyncStub) -> ClusterInfoResponse:
 
 async def _change(arguments: argparse.Namespace, edit: Callable[[dict[str, Quota]], None]) -> int:
     """Applies ``edit`` to the quotas by prefix, and stores the result."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.control_pb2 import Spec, UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
@@ -71,7 +71,7 @@ def _configure_set(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_set(arguments: argparse.Namespace) -> int:
-    from orch_cli.compose.units import parse_size_bytes
+    from orch_compose.syntax.units import parse_size_bytes
     from orch_proto.specs_pb2 import Quota
 
     what = f"cannot set the quota for {arguments.prefix}"

@@ -10,7 +10,7 @@ from typing import Final
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.verbs import Verb
-from orch_proto.registries import DEFAULT_REGISTRY, login_name, stack_of
+from orch_model.registries import DEFAULT_REGISTRY, login_name, stack_of
 
 LOGINS: Final = Listing(
     columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("UpdatedAt", "UPDATED")),
@@ -69,9 +69,9 @@ def _ask_password(arguments: argparse.Namespace) -> tuple[str, str]:
 
 
 async def _run_login(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import CALL_TIMEOUT_S, fetch
     from orch_cli.connection import calling, control
     from orch_cli.deploy.transfer import send_to_node
+    from orch_cli.queries import CALL_TIMEOUT_S, fetch
     from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest
     from orch_proto.node_pb2 import RegistryCheckCall, RegistryLogin, RelayCall
     from orch_proto.objects_pb2 import Secret
@@ -103,8 +103,8 @@ async def _run_login(arguments: argparse.Namespace) -> int:
 
 
 async def _run_logout(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import CALL_TIMEOUT_S
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.control_pb2 import RemoveRequest
     from orch_proto.types_pb2 import OBJECT_KIND_SECRET
     from orch_rpc.errors import NotFound
@@ -127,9 +127,9 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import fetch
     from orch_cli.connection import control
     from orch_cli.output.units import format_ago
+    from orch_cli.queries import fetch
     from orch_proto.objects_pb2 import Secret
     from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 

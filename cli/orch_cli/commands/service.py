@@ -24,9 +24,9 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import fetch, parse_filters
     from orch_cli.connection import control
     from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
+    from orch_cli.queries import fetch, parse_filters
     from orch_proto.objects_pb2 import Service, Task
     from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
@@ -48,9 +48,9 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import fetch, for_each, get, nodes_by_id, parse_filters
     from orch_cli.connection import control
     from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+    from orch_cli.queries import fetch, for_each, get, nodes_by_id, parse_filters
     from orch_proto.control_pb2 import Filter
     from orch_proto.objects_pb2 import Service, Task
     from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
@@ -104,11 +104,11 @@ def parse_scales(texts: list[str]) -> dict[str, int]:
 
 
 async def _run_scale(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import CALL_TIMEOUT_S
-    from orch_cli.commands.deploy import parse_timeout_s
+    from orch_cli.commands.stack.deploy import parse_timeout_s
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S
+    from orch_model.modes import wanted_tasks
     from orch_proto.control_pb2 import ScaleServicesRequest, ServiceScale
-    from orch_proto.modes import wanted_tasks
 
     scales = parse_scales(arguments.scales)
     timeout_s = parse_timeout_s(arguments.timeout)
@@ -128,10 +128,10 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
 async def _wait(
     stub: ControlAsyncStub, services: list[Service], timeout_s: float, started: float, *, going_back: bool = False
 ) -> int:
-    from orch_cli.commands.common import note
     from orch_cli.deploy.convergence import Verdict
     from orch_cli.deploy.progress import make_progress
     from orch_cli.deploy.wait import wait_converged
+    from orch_cli.queries import note
     from orch_proto.control_pb2 import Filter
 
     names = frozenset(service.spec.annotations.name for service in services)
@@ -176,9 +176,9 @@ async def _run_restart(arguments: argparse.Namespace) -> int:
 
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Goes back to the version before, or gives a service new tasks of the same one; each as an update."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S
-    from orch_cli.commands.deploy import parse_timeout_s
+    from orch_cli.commands.stack.deploy import parse_timeout_s
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.control_pb2 import UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_proto import defaults, file_templates
+from orch_model.templates import files
+from orch_proto import defaults
 
 if TYPE_CHECKING:
     from orch_proto.types_pb2 import ObjectKind
@@ -23,9 +24,9 @@ def configure_ls(parser: argparse.ArgumentParser) -> None:
 
 async def run_ls(arguments: argparse.Namespace, kind: ObjectKind.ValueType, listing: Listing) -> int:
     """Lists secrets or configs by name."""
-    from orch_cli.commands.common import fetch, parse_filters
     from orch_cli.connection import control
     from orch_cli.output.units import format_ago
+    from orch_cli.queries import fetch, parse_filters
     from orch_proto.objects_pb2 import Config, Secret
 
     filters = parse_filters(arguments.filter, _FILTERS)
@@ -58,15 +59,15 @@ def configure_create(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--template-driver",
-        choices=(file_templates.DRIVER,),
+        choices=(files.DRIVER,),
         help="nodes fill in the data's placeholders for each task",
     )
 
 
 async def run_create(arguments: argparse.Namespace, kind: ObjectKind.ValueType) -> int:
     """Makes a secret or config, and prints its id."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S, content, kind_word, parse_pairs
     from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S, content, kind_word, parse_pairs
     from orch_proto.control_pb2 import CreateRequest, Spec
     from orch_proto.objects_pb2 import Config, Secret
     from orch_proto.specs_pb2 import ConfigSpec, SecretSpec

@@ -59,11 +59,11 @@ def _configure_events(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_events(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import kind_word, parse_filters
     from orch_cli.commands.logs import parse_time_ms
     from orch_cli.connection import control
     from orch_cli.output.objects import to_json
     from orch_cli.output.units import format_time
+    from orch_cli.queries import kind_word, parse_filters
     from orch_proto.control_pb2 import EventsRequest
 
     since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
@@ -123,7 +123,7 @@ def _configure_df(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_df(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image import ask_nodes, image_rows
+    from orch_cli.commands.image.manage import ask_nodes, image_rows
     from orch_cli.connection import control
     from orch_cli.output.units import format_size
     from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, NodeCall
@@ -168,7 +168,7 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image import prune_nodes
+    from orch_cli.commands.image.manage import prune_nodes
     from orch_proto.node_pb2 import ImagePruneCall
 
     wishes = [ImagePruneCall(all=arguments.all), ImagePruneCall(only_build_cache=True)]

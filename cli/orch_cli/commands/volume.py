@@ -33,7 +33,7 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image import ask_nodes
+    from orch_cli.commands.image.manage import ask_nodes
     from orch_cli.connection import control
     from orch_cli.output.units import format_time
     from orch_proto.node_pb2 import NodeCall, VolumeListCall
@@ -72,9 +72,9 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.common import for_each
-    from orch_cli.commands.image import ask_nodes
+    from orch_cli.commands.image.manage import ask_nodes
     from orch_cli.connection import control
+    from orch_cli.queries import for_each
     from orch_proto.node_pb2 import NodeCall, VolumeListCall
     from orch_rpc.errors import NotFound
 
@@ -103,7 +103,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 async def _silent_nodes(stub: ControlAsyncStub, answers: Sequence[NodeAnswer]) -> list[str]:
     """Names of the nodes that are down, or did not answer."""
-    from orch_cli.commands.common import nodes_by_id
+    from orch_cli.queries import nodes_by_id
 
     heard = {answer.node_id for answer in answers}
     nodes = await nodes_by_id(stub)
@@ -116,7 +116,7 @@ async def _remove(stub: ControlAsyncStub, name: str, found: Sequence[LocalVolume
     Raises:
         FailedPrecondition: a task uses it, or a node could not remove it.
     """
-    from orch_cli.commands.image import ask_nodes
+    from orch_cli.commands.image.manage import ask_nodes
     from orch_proto.node_pb2 import NodeCall, VolumeRemoveCall
     from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 
@@ -141,8 +141,8 @@ async def _remove(stub: ControlAsyncStub, name: str, found: Sequence[LocalVolume
 
 async def _forget(stub: ControlAsyncStub, name: str) -> None:
     """Removes what the managers keep of a volume whose stack is gone; that of a stack goes on with it."""
-    from orch_cli.commands.common import CALL_TIMEOUT_S, fetch
     from orch_cli.connection import calling
+    from orch_cli.queries import CALL_TIMEOUT_S, fetch
     from orch_proto.control_pb2 import Filter, RemoveRequest
     from orch_proto.objects_pb2 import Volume
     from orch_proto.types_pb2 import OBJECT_KIND_VOLUME

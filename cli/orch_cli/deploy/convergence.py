@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_cli.output.tasks import state_word, task_name
-from orch_proto.job_runs import SlotState, current_run
-from orch_proto.modes import Slot, is_global, is_job, slot_of, wanted_tasks
+from orch_model.job_runs import SlotState, current_run
+from orch_model.modes import Slot, is_global, is_job, slot_of, wanted_tasks
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 

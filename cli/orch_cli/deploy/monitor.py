@@ -19,8 +19,9 @@ from orch_cli.deploy.convergence import (
     may_be_one_shot,
     short_name,
 )
+from orch_model.modes import Slot, is_job, slot_of
+from orch_model.updates import monitor_ms
 from orch_proto import defaults
-from orch_proto.modes import Slot, is_job, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (
     HEALTH_STATE_HEALTHY,
@@ -31,7 +32,6 @@ from orch_proto.types_pb2 import (
     TASK_STATE_RUNNING,
     UPDATE_STATE_UPDATING,
 )
-from orch_proto.updates import monitor_ms
 
 
 @dataclass(frozen=True, slots=True)

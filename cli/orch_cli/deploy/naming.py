@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from orch_cli.commands.common import fetch, note
-from orch_cli.compose.stack_name import NameSource, folder_stack_name
 from orch_cli.errors import CliError
+from orch_cli.queries import fetch, note
+from orch_compose.stack_name import NameSource, folder_stack_name
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
 if TYPE_CHECKING:
-    from orch_cli.compose.loader import LoadedStack
+    from orch_compose.loader import LoadedStack
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 

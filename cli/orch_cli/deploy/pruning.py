@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.commands.common import get
+from orch_cli.queries import get
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, ObjectChange
 from orch_rpc.errors import NotFound
 

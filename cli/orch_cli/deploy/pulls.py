@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import calling
 from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_model.image_mounts import all_images
 from orch_proto.control_pb2 import CallNodesRequest, NodeAnswer
-from orch_proto.image_mounts import all_images
 from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
 from orch_proto.types_pb2 import TASK_STATE_PREPARING, TASK_STATE_RUNNING
 from orch_rpc.errors import OrchError

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from orch_cli.errors import CliError
-from orch_proto.image_mounts import all_images
+from orch_model.image_mounts import all_images
+from orch_model.registries import login_name, registry_of
+from orch_model.support import docker_logins
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.registries import login_name, registry_of
 from orch_proto.specs_pb2 import SecretSpec, StackSpec
 from orch_proto.types_pb2 import Annotations
-from orch_rpc import docker_logins
 
 
 def add_logins(spec: StackSpec) -> None:
-    """Add to a stack what this machine has for its images' registries (`orch_rpc.docker_logins`).
+    """Add to a stack what this machine has for its images' registries (`orch_model.support.docker_logins`).
 
     Raises:
         CliError: the file of logins, or a helper that it names, cannot be used.

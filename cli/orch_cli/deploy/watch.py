@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.commands.common import CALL_TIMEOUT_S, note
 from orch_cli.connection import calling
+from orch_cli.queries import CALL_TIMEOUT_S, note
 from orch_cli.reconnect import Outage
 from orch_proto.control_pb2 import (
     WATCH_ACTION_REMOVED,

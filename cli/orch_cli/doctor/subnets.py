@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 from orch_cli.doctor.diagnosis import Finding
 from orch_cli.output.listing import natural_key
-from orch_proto.network_needs import DIRECT_DRIVERS
+from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.network.routes import nodes_by_route
 from orch_proto.objects_pb2 import Network, Node
-from orch_proto.routes import nodes_by_route
 
 
 def subnet_clashes(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Finding]:

@@ -8,9 +8,9 @@ from typing import Final
 
 from orch_cli.output.listing import Listing, cut, natural_key, short_id
 from orch_cli.output.units import format_ago, format_duration
-from orch_proto.modes import Slot, slot_of
+from orch_model.modes import Slot, slot_of
+from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Task
-from orch_proto.placeholders import slot_name
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortProtocol, TaskState
 
 TASKS: Final = Listing(

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from orch_cli.compose.report import nearest
 from orch_cli.errors import UsageError
+from orch_compose.syntax.report import nearest
 
 _PLACEHOLDER = re.compile(r"\{\{\s*(.*?)\s*\}\}")
 _FIELD = re.compile(r"\.([A-Za-z][A-Za-z0-9]*)")

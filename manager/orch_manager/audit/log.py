@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from orch_manager.audit.files import AuditFiles
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
-from orch_rpc import logs
 from orch_rpc.audit import AuditEntry, write_audit_line
 from orch_rpc.callers import CallerKind, UserRole
 

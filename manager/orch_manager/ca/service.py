@@ -8,17 +8,17 @@ from typing import Any, Final
 
 from orch_manager.ca import roots
 from orch_manager.clock import Clock, IdSource
-from orch_manager.faults import told_as
+from orch_manager.errors import told_as
 from orch_manager.node_names import check_node_name
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
+from orch_model.support import logs
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
 from orch_proto.objects_pb2 import Cluster, Node, NodeState
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
-from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind
 from orch_rpc.certificates import (

@@ -10,21 +10,21 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import Clock
-from orch_manager.control.queries import public
 from orch_manager.control.quotas import quota_usage
 from orch_manager.control.unlocking import UnlockKeys
 from orch_manager.forwarding.leader import Leader
 from orch_manager.members import quorum
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
+from orch_manager.queries import public
 from orch_manager.store.store import Store
+from orch_model.node_status import node_problems, node_status
+from orch_model.support import logs
 from orch_proto import control_pb2 as control
-from orch_proto.node_status import node_problems, node_status
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_raft.engine import Suffrage
-from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from orch_manager import tasks as states
-from orch_manager.ca.ownership import visible_matches
-from orch_manager.control.queries import labels_of, name_of
+from orch_manager import task_states as states
+from orch_manager.authorization.ownership import visible_matches
 from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.queries import labels_of, name_of
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
+from orch_model.node_status import node_problems, node_status
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest
-from orch_proto.node_status import node_problems, node_status
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.errors import InvalidArgument, Unavailable
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_manager import tasks as states
-from orch_manager.control.queries import resolve, tasks_within_stacks
+from orch_manager import task_states as states
+from orch_manager.queries import resolve, tasks_within_stacks
 from orch_manager.store.tables import Reader
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.objects_pb2 import Service, Stack, Task

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_manager.store.tables import Reader
-from orch_proto.data_path import ports_between_nodes
-from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
+from orch_model.network.data_path import ports_between_nodes
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_proto.objects_pb2 import Cluster, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import PortProtocol

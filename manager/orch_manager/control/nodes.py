@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.members.changes import Changes
 from orch_manager.members.roles import Roles, is_wanted_manager
 from orch_manager.node_names import check_node_name, rename_notice

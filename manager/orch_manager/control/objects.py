@@ -6,18 +6,15 @@ import hashlib
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
-from orch_manager import tasks as states
-from orch_manager.allocator.addresses import NoAddress
-from orch_manager.allocator.planning import SubnetPlan, check_attachments
-from orch_manager.ca.removed import remember_removed
-from orch_manager.ca.scope import rechecked
+from orch_manager import task_states as states
+from orch_manager.authorization.scope import rechecked
+from orch_manager.ca.revocation import remember_removed
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.network_drivers import refuse_taken_port
 from orch_manager.control.nodes import NodeRules, removal_refusal
 from orch_manager.control.policies import check_policies
-from orch_manager.control.queries import kind_of, label_of, name_of, resolve
 from orch_manager.control.quotas import check_new_quotas, check_quotas
 from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode
 from orch_manager.control.stacks.images import apply_pins, look_up, pins_of
@@ -25,19 +22,24 @@ from orch_manager.control.stacks.ports import check_ports
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.control.volume_options import inherit_drivers
+from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
+from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
+from orch_manager.control_loops.orchestrator.rolling_update import TAKEN_BACK
 from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.faults import told_as
-from orch_manager.orchestrator.dependencies import begin_waiting
-from orch_manager.orchestrator.updating import TAKEN_BACK
+from orch_manager.errors import told_as
+from orch_manager.queries import kind_of, label_of, name_of, resolve
 from orch_manager.references import missing_references, referenced_ids
 from orch_manager.registry_logins import login_for, refuse_login
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
+from orch_model.image_mounts import all_images
+from orch_model.modes import is_global, is_job
+from orch_model.size_limits import spec_size_problems
+from orch_model.support import logs
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
-from orch_proto.image_mounts import all_images
-from orch_proto.modes import is_global, is_job
 from orch_proto.objects_pb2 import (
     Cluster,
     Config,
@@ -49,10 +51,8 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
-from orch_proto.size_limits import spec_size_problems
 from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec
 from orch_proto.types_pb2 import UpdateState
-from orch_rpc import logs
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
 _log = logs.get("control")

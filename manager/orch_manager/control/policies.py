@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from orch_manager.cluster_policy import cluster_rules
 from orch_manager.store.tables import Reader
-from orch_proto import privileges
-from orch_proto.network_needs import needs_of
-from orch_proto.node_policy import Policy, how_to_allow
+from orch_model import privileges
+from orch_model.network.features import needs_of
+from orch_model.node_policy import Policy, how_to_allow
+from orch_model.volume_drivers import file_system_of
 from orch_proto.objects_pb2 import Network, Node
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
-from orch_proto.volume_drivers import file_system_of
 from orch_rpc.errors import PolicyRefusal
 
 

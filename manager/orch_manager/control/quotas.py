@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from orch_manager.control_loops.scheduler.constraints import first_broken
 from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
-from orch_manager.scheduler.constraints import first_broken
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import Reader
+from orch_model.modes import concurrent_tasks, is_global
 from orch_proto.control_pb2 import QuotaUsage
-from orch_proto.modes import concurrent_tasks, is_global
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
 from orch_proto.stack_prefix import prefix_covers

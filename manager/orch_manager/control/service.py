@@ -9,22 +9,22 @@ from functools import partial
 from typing import Any, Final
 
 from orch_manager.audit.reader import AuditReader
-from orch_manager.ca.ownership import hide_other_stacks, require_visible
+from orch_manager.authorization.ownership import hide_other_stacks, require_visible
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import Objects
-from orch_manager.control.queries import kind_of, public, resolve
 from orch_manager.control.stacks.service import Stacks
 from orch_manager.control.streams import Streams
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.faults import told_as
+from orch_manager.errors import told_as
+from orch_manager.queries import kind_of, public, resolve
 from orch_manager.store.store import Store
+from orch_model.support.batching import by_size
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
-from orch_proto.batching import by_size
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
 from orch_proto.objects_pb2 import Node

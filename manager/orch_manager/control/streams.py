@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
 
-from orch_manager import tasks as states
-from orch_manager.ca.image_scope import confine_image_call
+from orch_manager import task_states as states
+from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.control.log_targets import LogTargets, find_target
-from orch_manager.control.queries import name_of, resolve
 from orch_manager.image_sources import record_source
+from orch_manager.queries import name_of, resolve
 from orch_manager.registry_logins import login_for
 from orch_manager.relay.broker import Relay, RelayBroker
-from orch_manager.relay.errands import Errands
+from orch_manager.relay.grants import Errands
 from orch_manager.relay.merge import LineMerger
 from orch_manager.store.store import Store
 from orch_manager.streaming import END_OF_STREAM

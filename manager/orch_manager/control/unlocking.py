@@ -11,12 +11,12 @@ import binascii
 import secrets
 from typing import Final
 
-from orch_manager.faults import told_as
+from orch_manager.errors import told_as
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.support import logs
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.objects_pb2 import Cluster, UnlockKey
-from orch_rpc import logs
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 _log = logs.get("control")

@@ -15,20 +15,22 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from orch_manager.allocator.addresses import NoAddress, check_subnet
 from orch_manager.control import network_drivers
-from orch_manager.scheduler.constraints import ConstraintSyntaxError, check_preference, parse
-from orch_proto import defaults, privileges
-from orch_proto.data_path import port_problem
-from orch_proto.file_templates import problem_of
-from orch_proto.generic_resources import reservation_problems
-from orch_proto.modes import JOB_MODES
+from orch_manager.control_loops.allocator.addresses import NoAddress, check_subnet
+from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, check_preference, parse
+from orch_model import privileges
+from orch_model.generic_resources import reservation_problems
+from orch_model.modes import JOB_MODES
+from orch_model.network.data_path import port_problem
+from orch_model.network.published_ports import ClusterPorts, PortIndex, names_interface, place_of
+from orch_model.network.routes import Subnet
+from orch_model.registries import login_name, stack_of
+from orch_model.size_limits import spec_size_problems, stack_size_problems
+from orch_model.templates.files import problem_of
+from orch_model.templates.placeholders import inserted_label_bytes
+from orch_model.volume_drivers import VOLUME_NAME, file_system_of, options_problem
+from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.placeholders import inserted_label_bytes
-from orch_proto.published_ports import ClusterPorts, PortIndex, names_interface, place_of
-from orch_proto.registries import login_name, stack_of
-from orch_proto.routes import Subnet
-from orch_proto.size_limits import spec_size_problems, stack_size_problems
 from orch_proto.specs_pb2 import (
     ClusterSpec,
     ConfigSpec,
@@ -54,7 +56,6 @@ from orch_proto.types_pb2 import (
     UpdateConfig,
     UpdateOrder,
 )
-from orch_proto.volume_drivers import VOLUME_NAME, file_system_of, options_problem
 
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.

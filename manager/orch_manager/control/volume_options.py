@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterator, MutableMapping
 from google.protobuf.message import Message
 
 from orch_manager.store.tables import Reader
+from orch_model.volume_drivers import REDACTED, is_local_driver, redact
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
-from orch_proto.volume_drivers import REDACTED, is_local_driver, redact
 
 
 def inherit_drivers(reader: Reader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:

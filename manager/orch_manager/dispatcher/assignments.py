@@ -10,12 +10,13 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.cluster_policy import cluster_rules
 from orch_manager.dispatcher.endpoints import EndpointBook, meshed_network
 from orch_manager.registry_logins import login_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
+from orch_model.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
     AssignedPolicy,
@@ -27,7 +28,6 @@ from orch_proto.dispatcher_pb2 import (
     ClusterSubnets,
     ServiceEndpoints,
 )
-from orch_proto.image_mounts import all_images
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE

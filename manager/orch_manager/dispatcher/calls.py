@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from orch_manager.dispatcher.hub import Hub
 from orch_manager.image_sources import mark_unconfirmed
-from orch_proto import node_questions
+from orch_model import node_requests
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node, NodeState
@@ -47,7 +47,7 @@ class NodeCalls:
         question = NodeCall()
         question.CopyFrom(call)
         question.call_id = self._hub.ids.new()
-        return await session.call(question, node_questions.timeout_s(call) if timeout_s is None else timeout_s)
+        return await session.call(question, node_requests.timeout_s(call) if timeout_s is None else timeout_s)
 
     async def ask_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeAnswer]:
         """Asks several nodes at once. A node that does not answer has an error in its place."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.store.tables import Reader
+from orch_model.modes import slot_of
+from orch_model.network.families import by_family
+from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
-from orch_proto.families import by_family
-from orch_proto.modes import slot_of
-from orch_proto.network_needs import DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
-from orch_proto.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
 
 

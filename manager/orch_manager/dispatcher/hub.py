@@ -7,14 +7,14 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.data_paths import why_taken
 from orch_manager.dispatcher.descriptions import accepted_description
+from orch_manager.dispatcher.draining import Partings
 from orch_manager.dispatcher.endpoints import EndpointBook, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
-from orch_manager.dispatcher.partings import Partings
 from orch_manager.dispatcher.session import Session
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.node_names import check_node_name, rename_notice
@@ -23,8 +23,9 @@ from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
+from orch_model.support import logs
+from orch_model.support.batching import by_size
 from orch_proto import defaults
-from orch_proto.batching import by_size
 from orch_proto.dispatcher_pb2 import LetGo, ManagerMessage
 from orch_proto.objects_pb2 import (
     NODE_STOP_REASON_LEAVE,
@@ -43,7 +44,6 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import EndpointMode
 from orch_raft.errors import OutcomeUnknown, ProposalQueueFull
-from orch_rpc import logs
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable

@@ -13,9 +13,10 @@ from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import in_messages
 from orch_manager.dispatcher.hub import Hub
 from orch_manager.dispatcher.session import Session, ended_error
-from orch_manager.faults import told_as
+from orch_manager.errors import told_as
 from orch_manager.forwarding.leader import Leader
 from orch_manager.streaming import END_OF_STREAM
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
     AssignmentChange,
@@ -30,7 +31,6 @@ from orch_proto.dispatcher_pb2 import (
 )
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer
 from orch_proto.objects_pb2 import Cluster, Node
-from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.connection_limits import parse_peer
 from orch_rpc.errors import Cancelled, InvalidArgument, OrchError

@@ -10,12 +10,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_proto import defaults, generic_resources, restart
-from orch_proto.batching import by_size
+from orch_model import generic_resources, restart
+from orch_model.support.batching import by_size
+from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, TaskStatus

@@ -14,16 +14,16 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
-from orch_manager.faults import NotLeading
+from orch_manager.errors import NotLeading
 from orch_manager.forwarding.leader import Leader
 from orch_manager.forwarding.methods import Method
+from orch_model.support import logs
 from orch_proto import defaults
-from orch_rpc import logs
 from orch_rpc.addresses import parse_address
 from orch_rpc.callers import caller_of
 from orch_rpc.errors import OutcomeUnknown, Unavailable
-from orch_rpc.failures import never_connected
 from orch_rpc.tls import ManagerChannels
+from orch_rpc.tls_failures import never_connected
 
 _log = logs.get("forwarding")
 _Context = Any

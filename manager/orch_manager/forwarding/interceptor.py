@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import grpc.aio
 
-from orch_manager.faults import NotLeading
+from orch_manager.errors import NotLeading
 from orch_manager.forwarding.forwarder import NOT_LEADING, Forwarder
 from orch_manager.forwarding.leader import Leader
+from orch_manager.forwarding.leader_check import Voucher
 from orch_manager.forwarding.methods import METHODS, Method, Place
-from orch_manager.forwarding.vouching import Voucher
 from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.servers import with_behaviour
 

@@ -7,11 +7,11 @@ from collections.abc import Collection
 from typing import Final
 
 from orch_manager.members.view import leads, members_of
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_raft.core.ready import RefusalReason
 from orch_raft.engine import Engine, Member, MembershipAction, MembershipChange
 from orch_raft.errors import MembershipError
-from orch_rpc import logs
 
 _log = logs.get("members")
 _TIMEOUT_S: Final = defaults.PROPOSAL_TIMEOUT_MS / 1000

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from orch_manager.faults import NotLeading, told_as
+from orch_manager.errors import NotLeading, told_as
 from orch_manager.forwarding.leader import Leader
 from orch_manager.members import quorum
 from orch_manager.members.changes import Changes
 from orch_manager.members.roles import Roles, is_wanted_manager
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
@@ -19,7 +20,6 @@ from orch_proto.raft_pb2_grpc import RaftStub
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import Member, MembershipAction, Suffrage
 from orch_raft.errors import MembershipError
-from orch_rpc import logs
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.members.view import own_member
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.raft_pb2 import RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.engine import Engine
-from orch_rpc import logs
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.tls import ManagerChannels

@@ -11,11 +11,11 @@ import grpc.aio
 
 from orch_manager.dispatcher.hub import Hub
 from orch_manager.streaming import END_OF_STREAM
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
-from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
 

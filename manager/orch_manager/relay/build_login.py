@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.registry_logins import login_for
-from orch_manager.relay.errands import Errands
+from orch_manager.relay.grants import Errands
 from orch_manager.store.tables import Reader
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import RegistryLogin

@@ -7,19 +7,19 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.errands import Errands
+from orch_manager.relay.grants import Errands
 from orch_manager.store.store import Store
+from orch_model.image_mounts import all_images
+from orch_model.platforms import can_run, normal_architecture
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.dispatcher_pb2 import FetchImagePart, FetchImageRequest, ImageSource
-from orch_proto.image_mounts import all_images
 from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, NodeCall, RelayCall
 from orch_proto.objects_pb2 import Node, Task
-from orch_proto.platforms import can_run, normal_architecture
-from orch_rpc import logs
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, Unavailable, from_call_error
 

@@ -9,7 +9,7 @@ from typing import Any
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.build_login import build_login
 from orch_manager.relay.delivery import ImageDelivery
-from orch_manager.relay.errands import Errands
+from orch_manager.relay.grants import Errands
 from orch_manager.relay.wanted_images import wanted_images
 from orch_manager.store.store import Store
 from orch_proto.dispatcher_pb2 import (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.store.tables import Reader
+from orch_model.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
-from orch_proto.image_mounts import all_images
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.authorization import current_call

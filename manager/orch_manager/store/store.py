@@ -22,6 +22,7 @@ from orch_manager.store.tables import Reader, State
 from orch_manager.store.transaction import Overlay, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import note_write
+from orch_model.support import logs
 from orch_proto.defaults import (
     ENTRY_BYTES,
     PROPOSAL_TIMEOUT_MS,
@@ -31,7 +32,6 @@ from orch_proto.defaults import (
 )
 from orch_raft.engine import Engine, StateMachine
 from orch_raft.errors import EngineStopped, NotLeader, OutcomeUnknown, ProposalError
-from orch_rpc import logs
 
 _log = logs.get("store")
 R = TypeVar("R")

@@ -8,14 +8,14 @@ from typing import Any, BinaryIO, cast
 import grpc
 import grpc.aio
 
+from orch_model.support import logs
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.engine import Member
+from orch_raft.transport.interface import Receiver, SnapshotOpener
 from orch_raft.transport.peer import Peer
-from orch_raft.transport.seam import Receiver, SnapshotOpener
 from orch_raft.transport.wire import Encoder, encode_meta
-from orch_rpc import logs
 from orch_rpc.certificates import MANAGER_SERVER_NAME
 from orch_rpc.identity import IdentitySource
 

@@ -13,11 +13,11 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
+from orch_model.support import logs
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.wire import Encoder
-from orch_rpc import logs
 
 _log = logs.get("raft")
 #: Data in one batch, below gRPC's bound on a message with room for one entry more.

@@ -9,7 +9,7 @@ from orch_proto.raft_pb2_grpc import RaftServicer
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.errors import SnapshotRefused
 from orch_raft.transport.client import GrpcTransport
-from orch_raft.transport.seam import Receiver
+from orch_raft.transport.interface import Receiver
 from orch_raft.transport.wire import WireFormatError, decode, decode_meta
 from orch_rpc.callers import CallerKind, certificate_caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable

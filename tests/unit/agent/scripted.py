@@ -13,8 +13,8 @@ from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import Surroundings, TaskController, now_ms
+from orch_agent.task.dependencies import Needs
 from orch_agent.task.health import HealthPlan
-from orch_agent.task.needs import Needs
 from orch_agent.task.preparation import Preparation, Prepared
 from orch_agent.task.record import Record, Records
 from orch_proto import objects_pb2 as objects

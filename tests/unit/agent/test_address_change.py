@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.address_change import Interfaces, Origin, choose_address
+from orch_agent.daemon.address_change import Interfaces, Origin, choose_address
 
 
 @pytest.mark.parametrize(

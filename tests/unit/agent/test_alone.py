@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.controller import now_ms
 from orch_agent.task.record import Records
-from orch_agent.worker import alone, worker
+from orch_agent.worker import offline_restarts, worker
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -41,7 +41,7 @@ def task(
 
 def made_of(tasks: list[objects.Task], told: set[str] | None = None) -> list[objects.Task]:
     ids = iter(f"new{number}" for number in range(100))
-    return alone.successors(tasks, told or set(), now_ms=NOW_MS, new_id=lambda: next(ids))
+    return offline_restarts.successors(tasks, told or set(), now_ms=NOW_MS, new_id=lambda: next(ids))
 
 
 def test_a_successor_has_the_slot_the_specification_and_the_address_of_the_ended_task() -> None:
@@ -62,15 +62,15 @@ def test_a_delay_is_waited_for_in_ready() -> None:
     (made,) = made_of([old])
     assert (made.desired_state, made.not_before_unix_ms) == (READY, NOW_MS + 5_000)
     for at_ms, turns in ((NOW_MS + 4_999, []), (NOW_MS + 5_000, ["new0"])):
-        assert alone.whose_turn_has_come([old, made], alone_since_ms=NOW_MS, now_ms=at_ms) == turns
+        assert offline_restarts.whose_turn_has_come([old, made], alone_since_ms=NOW_MS, now_ms=at_ms) == turns
 
 
 def test_a_task_whose_predecessor_is_elsewhere_waits_as_long_as_a_leader_would() -> None:
     """Nobody here can say whether the old task has stopped."""
     waiting = task("new", state=READY, desired=READY)
     wait_ms = defaults.OLD_TASK_WAIT_MS
-    assert alone.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms - 1) == []
-    assert alone.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms) == ["new"]
+    assert offline_restarts.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms - 1) == []
+    assert offline_restarts.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms) == ["new"]
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_a_slot_never_has_two_and_never_more_attempts_than_allowed(
     ids = iter(f"new{number:04}" for number in range(1000))
     made_in: dict[int, int] = {}
     for number in range(rounds):
-        made = alone.successors(tasks, set(), now_ms=NOW_MS + number, new_id=lambda: next(ids))
+        made = offline_restarts.successors(tasks, set(), now_ms=NOW_MS + number, new_id=lambda: next(ids))
         assert len({each.slot for each in made}) == len(made)
         for each in made:
             assert not any(other.slot == each.slot and other.status.state <= RUNNING for other in tasks)
@@ -117,7 +117,7 @@ def test_a_slot_never_has_two_and_never_more_attempts_than_allowed(
             tasks.append(each)
             own.add(each.id)
             each.status.state = FAILED
-        gone = alone.superfluous(tasks, own)
+        gone = offline_restarts.superfluous(tasks, own)
         tasks = [each for each in tasks if each.id not in gone]
     if most:
         assert all(count <= most for count in made_in.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.worker.assignments import Assignments, OutOfStep
+from orch_agent.assignments import Assignments, OutOfStep
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 

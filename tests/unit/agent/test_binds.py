@@ -7,9 +7,9 @@ import pytest
 from orch_agent.errors import TaskFailure
 from orch_agent.task.binds import BindRefused, BindSource, bind_mount, check_source
 from orch_agent.task.record import Records
-from orch_proto import privileges
+from orch_model import privileges
+from orch_model.node_policy import Policy
 from orch_proto.dispatcher_pb2 import AssignedPolicy
-from orch_proto.node_policy import Policy
 from orch_proto.specs_pb2 import ContainerSpec, PolicyRules
 from orch_proto.types_pb2 import BindOptions, DeviceMapping, Mount
 

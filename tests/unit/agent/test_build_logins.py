@@ -9,9 +9,9 @@ from typing import Any
 
 import grpc
 
-from orch_agent.build.cluster_login import cluster_login
-from orch_agent.build_logins import BuildLogins
-from orch_agent.images.registry.credentials import Credentials, Login
+from orch_agent.image_jobs.build_logins import BuildLogins
+from orch_agent.image_jobs.cluster_login import cluster_login
+from orch_images.registry.credentials import Credentials, Login
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
 from orch_proto.node_pb2 import RegistryLogin

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.images.model import ImageConfig
 from orch_agent.task import process
 from orch_agent.task.container_config import capabilities, container_config, resources, rlimits
+from orch_images.model import ImageConfig
+from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
-from orch_proto.placeholders import NodeFacts, expand
 from orch_runtime.config import DEFAULT_CAPABILITIES, compile_config
 from orch_runtime.plan import OverlayRootfs
 

@@ -13,8 +13,8 @@ from orch_agent.errors import TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task import controller, record
 from orch_agent.task.controller import now_ms
+from orch_agent.task.dependencies import Needs
 from orch_agent.task.health import HealthPlan
-from orch_agent.task.needs import Needs
 from orch_agent.task.record import Records
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.errors import ImageNotFound
-from orch_agent.images.store import ImageStore
-from orch_agent.logs import parse_record
-from orch_agent.node_state import Membership, NodeStateFile
-from orch_agent.task.needs import Needs
+from orch_agent.host.membership import Membership, NodeStateFile
+from orch_agent.observability.logs import parse_record
+from orch_agent.task.dependencies import Needs
 from orch_agent.task.record import Records
-from orch_agent.volumes import VolumeStore
+from orch_agent.volumes.store import VolumeStore
 from orch_cli.contexts import Context, ContextStore
 from orch_cli.errors import CliError
+from orch_images.errors import ImageNotFound
+from orch_images.store import ImageStore
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, TaskStatus
 from orch_rpc.errors import FailedPrecondition

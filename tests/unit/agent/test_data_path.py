@@ -8,9 +8,9 @@ import socket
 
 import pytest
 
-from orch_agent import data_path
-from orch_agent.assigned_network import Here
-from orch_agent.data_path import DataPath, own_address_of, refuse_port, route_mtu
+from orch_agent.network import data_path
+from orch_agent.network.data_path import DataPath, own_address_of, refuse_port, route_mtu
+from orch_agent.network.desired_state import Here
 from orch_rpc.errors import InvalidArgument
 
 

@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from orch_agent.disk_usage import disk_usage
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
-from orch_agent.volumes import VolumeStore
+from orch_agent.observability.disk_usage import disk_usage
+from orch_agent.volumes.store import VolumeStore
+from orch_images.layers.snapshots import Snapshots
+from orch_images.store import ImageStore
 from unit.images.archives import docker_save, entry, tar
 
 

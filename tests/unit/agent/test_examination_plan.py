@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from orch_agent.assigned_network import Here
+from orch_agent.assignments import Holdings
 from orch_agent.doctor import plan
 from orch_agent.doctor.own import complaints_about_sizes, complaints_of_network_process, resolver_complaints
-from orch_agent.worker.assignments import Holdings
+from orch_agent.network.desired_state import Here
 from orch_proto.node_pb2 import ExaminedNode
 from orch_proto.objects_pb2 import Network
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_agent.founding_trust import found_trust
-from orch_agent.node_state import Membership
+from orch_agent.daemon.bootstrap_trust import found_trust
+from orch_agent.host.membership import Membership
 from orch_rpc.certificates import CertificateRole, digest, is_issued_by
 from orch_rpc.tokens import parse_token
 

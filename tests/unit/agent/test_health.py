@@ -7,8 +7,8 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_agent.images.model import HealthCheck
 from orch_agent.task.health import HealthPlan, HealthView, after_probe, next_probe_in_s, plan_health
+from orch_images.model import HealthCheck
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent import logs
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
-from orch_agent.images.merged import MergedTree, Node
+from orch_agent.observability import logs
 from orch_agent.task.contents import Contents
-from orch_agent.volumes import VolumeStore
+from orch_agent.volumes.store import VolumeStore
+from orch_images.layers.merged import MergedTree, Node
+from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Task
-from orch_proto.placeholders import NodeFacts
 from orch_proto.specs_pb2 import ConfigSpec
 from unit.agent.test_logs import line, options, wanted_records
 

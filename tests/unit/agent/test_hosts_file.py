@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from orch_agent.task.files import hosts_file
 from orch_agent.task.process import hostname
+from orch_model.templates.placeholders import NodeFacts
 from orch_proto import objects_pb2 as objects
-from orch_proto.placeholders import NodeFacts
 
 NODE = NodeFacts("id", "machine", "linux", "x86_64")
 HOST = "127.0.0.1 localhost\n10.1.2.3 machine printer # of the house\n"

@@ -11,12 +11,12 @@ from typing import Any, cast
 import grpc
 import pytest
 
-from orch_agent import image_collection
-from orch_agent.image_collection import YOUNG_S, Collected, CollectionRefused, DiskUse, ImageCollection, WaterMarks
-from orch_agent.images import digests, reference
-from orch_agent.images.model import ConfigDocument, ImageConfig, write_config
-from orch_agent.images.steps import Step
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs import gc
+from orch_agent.image_jobs.gc import YOUNG_S, Collected, CollectionRefused, DiskUse, ImageCollection, WaterMarks
+from orch_images import digests, reference
+from orch_images.model import ConfigDocument, ImageConfig, write_config
+from orch_images.step_cache import Step
+from orch_images.store import ImageStore
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 
 NOW_S = 2_000_000_000.0
@@ -58,7 +58,7 @@ class Scene:
                 scene.asked.append(request)
                 return WantedImagesResponse(ids=[one.id for one in request.images if one.id in scene.wanted])
 
-        monkeypatch.setattr(image_collection.dispatcher_pb2_grpc, "RelayStub", Stub)
+        monkeypatch.setattr(gc.dispatcher_pb2_grpc, "RelayStub", Stub)
         self.collection = ImageCollection(
             "node", self.store, lambda: self.in_use, lambda: cast("grpc.aio.Channel | None", self.manager),
             marks=MARKS, disk_use=self.use, now_s=lambda: NOW_S,

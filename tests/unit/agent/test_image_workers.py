@@ -4,7 +4,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from orch_agent.image_workers import ImageWorkers, events_of
+from orch_agent.image_jobs.pool import ImageWorkers, events_of
 
 
 async def _until_it_has_children(process: asyncio.subprocess.Process, *, wanted: bool) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.task.leaving import Departure, has_clients
+from orch_agent.task.draining import Departure, has_clients
 from orch_agent.task.preparation import Prepared
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import grpc
 
-from orch_agent.relay import RelayServer
+from orch_agent.session.relay import RelayServer
 from orch_proto.dispatcher_pb2 import RelayDown
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
 from orch_proto.node_pb2 import LogsCall, LogsOptions, RelayCall, RelayInput, RelayOutput

@@ -6,8 +6,8 @@ import asyncio
 import json
 from pathlib import Path
 
-from orch_agent import logs
-from orch_agent.logs import LogReader, Record, log_files, parse_record, stream_records
+from orch_agent.observability import logs
+from orch_agent.observability.logs import LogReader, Record, log_files, parse_record, stream_records
 from orch_proto import node_pb2 as calls
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent import manager_child
-from orch_agent.manager_child import Beginning, ManagerChild, ManagerSettings
+from orch_agent.daemon import manager_process
+from orch_agent.daemon.manager_process import Beginning, ManagerChild, ManagerSettings
 
 STUBBORN = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
 
@@ -17,7 +17,7 @@ STUBBORN = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
 def test_a_manager_that_is_told_twice_to_stop_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A demotion stops the process; when the node leaves in that moment, it has ended before the node has left."""
     started = tmp_path / "started"
-    monkeypatch.setattr(manager_child, "manager_command", lambda *_: ["sh", "-c", STUBBORN, str(started)])
+    monkeypatch.setattr(manager_process, "manager_command", lambda *_: ["sh", "-c", STUBBORN, str(started)])
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group, asyncio.timeout(20):

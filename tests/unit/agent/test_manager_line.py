@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_agent.managers import MOST_MANAGERS, ManagerLine
+from orch_agent.session.managers import MOST_MANAGERS, ManagerLine
 
 ADDRESSES = st.lists(st.sampled_from([f"10.0.0.{number}:2377" for number in range(1, 8)]), min_size=1, max_size=7)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.mount_helper import kernel_arguments
-from orch_proto.volume_drivers import FileSystem
+from orch_agent.volumes.mount_helper import kernel_arguments
+from orch_model.volume_drivers import FileSystem
 from orch_runtime.kernel.mounts import MS_NODEV, MS_NOEXEC, MS_RDONLY
 
 

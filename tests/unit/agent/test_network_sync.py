@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from orch_agent.assigned_network import Here, network_wanted, published_ports, services_on_networks
-from orch_agent.network_sync import NetworkSync
-from orch_agent.packets import PacketLink
-from orch_agent.worker.assignments import Delta, Holdings
+from orch_agent.assignments import Delta, Holdings
+from orch_agent.network.desired_state import Here, network_wanted, published_ports, services_on_networks
+from orch_agent.network.sync import NetworkSync
+from orch_agent.packet_client import PacketLink
 from orch_network import protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.node_addresses import NodeAddresses, node_addresses
+from orch_agent.daemon.addresses import NodeAddresses, node_addresses
 from orch_proto.daemon_pb2 import InitClusterRequest
 from orch_rpc.errors import InvalidArgument
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from orch_agent.errors import LinkLost, LinkRefused
-from orch_agent.network_sync import NetworkSync
-from orch_agent.packets import PacketLink
+from orch_agent.network.sync import NetworkSync
+from orch_agent.packet_client import PacketLink
 from unit.agent.test_network_sync import HERE
 
 Answer = Callable[[dict[str, object]], dict[str, object] | None]

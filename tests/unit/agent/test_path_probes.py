@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from orch_agent.doctor.packets import Packet, path_mtu, ping
+from orch_agent.network.probe_packets import Packet, path_mtu, ping
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="pings of one's own making need root")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_agent.peer_watch import MISSES, Answers
+from orch_agent.network.peer_health import MISSES, Answers
 
 BOTH = ("192.0.2.1", "192.0.2.2")
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.images.model import ImageConfig
 from orch_agent.task.container_config import container_config
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.unconfined import own_capabilities
-from orch_proto import privileges
-from orch_proto.node_policy import Policy
+from orch_images.model import ImageConfig
+from orch_model import privileges
+from orch_model.node_policy import Policy
+from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
-from orch_proto.placeholders import NodeFacts
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, DeviceMapping, Mount
 from orch_runtime.capabilities import NUMBERS

@@ -11,7 +11,7 @@ import pytest
 
 _LOGGING = """
 from orch_network.log import INFO, write_event
-from orch_rpc import logs
+from orch_model.support import logs
 from orch_runtime.log import WARNING, log
 
 logs.configure()
@@ -21,7 +21,7 @@ logs.get("agent").exception("failed", ValueError("why"))
 """
 _WATCHDOG = """
 import asyncio, os, sys
-from orch_agent import systemd_notify
+from orch_agent.host import systemd_notify
 
 async def main():
     systemd_notify.feed_watchdog()

@@ -6,9 +6,9 @@ import pytest
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.contents import Contents
-from orch_proto import file_templates
+from orch_model.templates import files
+from orch_model.templates.placeholders import NodeFacts, facts_of
 from orch_proto import objects_pb2 as objects
-from orch_proto.placeholders import NodeFacts, facts_of
 
 NODE = NodeFacts(id="n1", hostname="box")
 
@@ -54,8 +54,8 @@ def test_what_a_task_does_not_have() -> None:
 
 def test_managers_know_what_nodes_know() -> None:
     """What a manager lets through a node can fill in; the rest of Go's language is refused with its place."""
-    assert set(facts_of(objects.Task(), NODE)) == file_templates.FACTS
-    assert file_templates.problem_of(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
+    assert set(facts_of(objects.Task(), NODE)) == files.FACTS
+    assert files.problem_of(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
     for text in (b"{{range .Service.Labels}}x{{end}}", b"{{.Task.Nothing}}", b'{{secret "a" | upper}}'):
-        assert "no placeholder" in file_templates.problem_of(text)
-    assert "UTF-8" in file_templates.problem_of(b"\xff")
+        assert "no placeholder" in files.problem_of(text)
+    assert "UTF-8" in files.problem_of(b"\xff")

@@ -1,8 +1,8 @@
 """Which volumes are a task's."""
 
 from orch_agent.task.mounts import anonymous_name, mounts_volume
+from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
-from orch_proto.placeholders import NodeFacts
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any, cast
 
 from orch_agent.errors import LinkLost
-from orch_agent.network_sync import NetworkSync
+from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import Surroundings, now_ms
-from orch_agent.task.needs import Needs, from_bytes, to_bytes
+from orch_agent.task.dependencies import Needs, from_bytes, to_bytes
 from orch_agent.task.preparation import Preparation
 from orch_agent.task.record import Records
 from orch_agent.worker.reporter import StatusReporter

@@ -6,14 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.build import secret_files, step_containers
-from orch_agent.build.build_cache import BuildCache
-from orch_agent.build.cache_mounts import CacheMounts
-from orch_agent.build.contexts import ContextStore
-from orch_agent.build.mount_specs import MountSpec
-from orch_agent.images.model import ConfigDocument, ImageConfig, write_config
-from orch_agent.images.steps import Step
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs import step_containers
+from orch_images.build import secret_files
+from orch_images.build.build_cache import BuildCache
+from orch_images.build.cache_mounts import CacheMounts
+from orch_images.build.contexts import ContextStore
+from orch_images.dockerfile.mount_specs import MountSpec
+from orch_images.model import ConfigDocument, ImageConfig, write_config
+from orch_images.step_cache import Step
+from orch_images.store import ImageStore
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from orch_cli.build.options import configure, read_quickly
-from orch_cli.build.wish import Build
-from orch_cli.commands import build as command
+from orch_cli.build.request import Build
+from orch_cli.commands.image import build as command
 from orch_cli.deploy.build import in_order
 from orch_cli.errors import CliError, UsageError
 from unit.compose.loading import load, problems

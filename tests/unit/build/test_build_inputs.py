@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_cli.build.inputs import local_inputs
-from orch_cli.build.wish import Build
+from orch_cli.build.request import Build
 from orch_cli.errors import CliError
 from unit.compose.loading import load
 

@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
-from orch_agent.build import metadata, stages
-from orch_agent.build.errors import DockerfileError
-from orch_agent.build.expand import ExpansionError, expand
-from orch_agent.build.parser import parse
-from orch_agent.images.model import ImageConfig
-from orch_proto.file_patterns import IgnoreRules, PatternError
+from orch_images.build_errors import DockerfileError
+from orch_images.dockerfile import metadata, stages
+from orch_images.dockerfile.expand import ExpansionError, expand
+from orch_images.dockerfile.parser import parse
+from orch_images.model import ImageConfig
+from orch_model.build.file_patterns import IgnoreRules, PatternError
 
 pytestmark = pytest.mark.timeout(60)
 LONG = "x" * 4096

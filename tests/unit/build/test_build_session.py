@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.build import service
-from orch_agent.build.contexts import ContextStore, folder_key
-from orch_agent.build.errors import BuildError
-from orch_agent.build.service import Place
-from orch_agent.images.errors import ImageError
-from orch_agent.images.merged import MergedTree
-from orch_agent.images.store import ImageStore
+from orch_agent.image_jobs import build_session
+from orch_agent.image_jobs.build_session import Place
 from orch_cli.build import client
 from orch_cli.build.listing import list_folder, read_ignore_rules
-from orch_cli.build.wish import Build
+from orch_cli.build.request import Build
 from orch_cli.errors import CliError
-from orch_proto import build_session as protocol
-from orch_proto.build_session import Session, SessionBroken
+from orch_images.build.contexts import ContextStore, folder_key
+from orch_images.build_errors import BuildError
+from orch_images.errors import ImageError
+from orch_images.layers.merged import MergedTree
+from orch_images.store import ImageStore
+from orch_model.build import session as protocol
+from orch_model.build.session import Session, SessionBroken
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
 
@@ -86,7 +86,7 @@ class Node:
         session = Session(connection)
         with connection:
             try:
-                service.serve(session, self.place, lambda: None)
+                build_session.serve(session, self.place, lambda: None)
             except (BuildError, ImageError) as error:
                 session.send_json(protocol.FAILURE, {"code": "", "message": str(error)})
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from building import FolderBuilder
-from orch_agent.build.errors import BuildError, DockerfileError
-from orch_agent.build.events import BuildEvent, EventKind
-from orch_agent.build.runner import Output, StepCommand
-from orch_agent.images.merged import MergedTree, Node
-from orch_agent.images.model import ImageInfo
-from orch_agent.images.store import ImageStore
+from orch_images.build.events import BuildEvent, EventKind
+from orch_images.build.runner import Output, StepCommand
+from orch_images.build_errors import BuildError, DockerfileError
+from orch_images.layers.merged import MergedTree, Node
+from orch_images.model import ImageInfo
+from orch_images.store import ImageStore
 from unit.images.archives import entry, folder, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")

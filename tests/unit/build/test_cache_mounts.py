@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.build.cache_mounts import CacheMounts
-from orch_agent.build.mount_specs import MountSpec
+from orch_images.build.cache_mounts import CacheMounts
+from orch_images.dockerfile.mount_specs import MountSpec
 
 MEBIBYTE = 1024 * 1024
 

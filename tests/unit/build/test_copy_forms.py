@@ -17,13 +17,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from building import FolderBuilder
-from orch_agent.build.errors import BuildError
-from orch_agent.build.events import BuildEvent, EventKind
-from orch_agent.build.modes import ModeChange, read_mode
-from orch_agent.build.runner import Output, RunSettings, StepCommand
-from orch_agent.images.merged import MergedTree, Node
-from orch_agent.images.model import ImageInfo
-from orch_agent.images.store import ImageStore
+from orch_images.build.events import BuildEvent, EventKind
+from orch_images.build.runner import Output, RunSettings, StepCommand
+from orch_images.build_errors import BuildError
+from orch_images.dockerfile.modes import ModeChange, read_mode
+from orch_images.layers.merged import MergedTree, Node
+from orch_images.model import ImageInfo
+from orch_images.store import ImageStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")]
 

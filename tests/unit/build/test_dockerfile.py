@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_agent.build.errors import DockerfileError
-from orch_agent.build.parser import INSTRUCTIONS, Instruction, parse
+from orch_images.build_errors import DockerfileError
+from orch_images.dockerfile.parser import INSTRUCTIONS, Instruction, parse
 
 
 def only(text: str) -> Instruction:

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from orch_agent.build.errors import DockerfileError
-from orch_agent.build.parser import INSTRUCTIONS, Dockerfile, Instruction, parse
+from orch_images.build_errors import DockerfileError
+from orch_images.dockerfile.parser import INSTRUCTIONS, Dockerfile, Instruction, parse
 from unit.build.buildkit_oracle import Oracle, oracle
 
 pytestmark = [

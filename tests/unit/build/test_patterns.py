@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_proto.file_patterns import IgnoreRules, PatternError, component_regex, shell_regex
+from orch_model.build.file_patterns import IgnoreRules, PatternError, component_regex, shell_regex
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.commands.copy import Place, parse_place
-from orch_cli.commands.stats import cpu_percent, stats_rows
+from orch_cli.commands.task.copy import Place, parse_place
+from orch_cli.commands.task.stats import cpu_percent, stats_rows
 from orch_cli.containers.archive import Unpacker, is_folder, pack, source_name
 from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.errors import CliError, UsageError

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 from orch_cli.build.client import build
-from orch_cli.build.wish import Build
+from orch_cli.build.request import Build
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
-from orch_proto import build_session, control_pb2
+from orch_model.build import session
+from orch_proto import control_pb2
 from orch_proto.node_pb2 import RelayOutput
 from unit.cli.fake_control import FakeControl
 from unit.cli.test_commands import run
@@ -91,8 +92,8 @@ def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) ->
 @pytest.mark.parametrize(
     ("kind", "answer"),
     [
-        *((build_session.NEED, each) for each in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
-        (build_session.RESULT, {"id": "--privileged other"}),
+        *((session.NEED, each) for each in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
+        (session.RESULT, {"id": "--privileged other"}),
     ],
 )
 def test_build_refuses_invalid_answers(
@@ -105,10 +106,10 @@ def test_build_refuses_invalid_answers(
     (context / "link").symlink_to(decoy)
     client, node = socket.socketpair()
     with client, node:
-        build_session.Session(node).send_json(kind, answer)
+        session.Session(node).send_json(kind, answer)
         node.shutdown(socket.SHUT_WR)
         with pytest.raises(CliError) as caught:
-            build(build_session.Session(client), Build(context=str(context)), None)
+            build(session.Session(client), Build(context=str(context)), None)
         assert caught.value.why.startswith(("the node requested", "the node sent"))
         assert b"mine" not in node.recv(65536)
 

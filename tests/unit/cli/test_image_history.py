@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_cli.commands.image_history import history_rows
+from orch_cli.commands.image.history import history_rows
 
 
 def test_the_history_of_an_image_gives_each_layer_its_instruction() -> None:

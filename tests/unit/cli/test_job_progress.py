@@ -6,7 +6,7 @@ import pytest
 
 from orch_cli.deploy.convergence import Verdict
 from orch_cli.deploy.monitor import TaskMonitor
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_proto import build_session
-from orch_proto.build_session import SOCKET_NAME, Session
+from orch_model.build import session as build_session
+from orch_model.build.session import SOCKET_NAME, Session
 
 SHOW = """
 import sys

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from orch_cli.compose.loader import LoadedStack, Options, SourceFile, load_stack
-from orch_cli.compose.report import ComposeError
+from orch_compose.loader import LoadedStack, Options, SourceFile, load_stack
+from orch_compose.syntax.report import ComposeError
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
 FOLDER = "/stack"

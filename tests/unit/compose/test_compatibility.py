@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.compose.encoding import decode
-from orch_cli.compose.loader import Options, SourceFile, build_stack, load_model
-from orch_cli.compose.report import ComposeError
+from orch_compose.loader import Options, SourceFile, build_stack, load_model
+from orch_compose.syntax.encoding import decode
+from orch_compose.syntax.report import ComposeError
 from orch_manager.control import validation
 from unit.compose.loading import container, indent, load, problems, service
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.compose.interpolation import InterpolationError, Variables, substitute
+from orch_compose.syntax.interpolation import InterpolationError, Variables, substitute
 from unit.compose.loading import container, load, service, service_problems
 
 VALUES = {"SET": "v", "EMPTY": "", "W": "w"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_cli.compose.loader import Options, SourceFile, load_model
+from orch_compose.loader import Options, SourceFile, load_model
 
 
 @pytest.mark.parametrize(

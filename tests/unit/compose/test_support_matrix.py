@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.compose.attributes import TOP, Attribute, Shape, Support, Table
-from orch_cli.compose.matrix import replace
+from orch_compose.attributes import TOP, Attribute, Shape, Support, Table
+from orch_compose.matrix import replace
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "compose.md"
 
@@ -21,7 +21,7 @@ def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:
 
 
 def test_the_page_is_fresh() -> None:
-    """docs/compose.md shows the loader's own table: python -m orch_cli.compose.matrix docs/compose.md makes it so."""
+    """docs/compose.md shows the loader's own table: python -m orch_compose.matrix docs/compose.md makes it so."""
     page = PAGE.read_text()
     assert replace(page) == page
 

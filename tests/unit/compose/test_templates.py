@@ -2,9 +2,9 @@
 
 import pytest
 
-from orch_proto import file_templates
+from orch_model.templates import files
+from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto.objects_pb2 import Task
-from orch_proto.placeholders import NodeFacts, expand
 from unit.compose.loading import container
 
 
@@ -41,9 +41,9 @@ def test_environment_templates(text: str, expected: str) -> None:
 )
 def test_invalid_templates_are_refused(text: str) -> None:
     """Mistakes are found before a deploy, also in branches that are not taken."""
-    assert file_templates.problem_of(text.encode())
+    assert files.problem_of(text.encode())
 
 
 def test_an_unused_branch_reads_no_secret() -> None:
     """A task does not need the secrets of branches that it does not take."""
-    assert file_templates.fill('{{if ""}}{{secret "a"}}{{end}}', lambda _kind, name: pytest.fail(name)) == ""
+    assert files.fill('{{if ""}}{{secret "a"}}{{end}}', lambda _kind, name: pytest.fail(name)) == ""

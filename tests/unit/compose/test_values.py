@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.compose.dotenv import EnvFileError, parse_env_file, parse_raw_env_file
-from orch_cli.compose.policies import check_constraint
-from orch_cli.compose.short_forms import parse_extra_host, parse_ports, parse_volume
-from orch_cli.compose.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes, split_command
+from orch_compose.service.deploy import check_constraint
+from orch_compose.syntax.dotenv import EnvFileError, parse_env_file, parse_raw_env_file
+from orch_compose.syntax.short_forms import parse_extra_host, parse_ports, parse_volume
+from orch_compose.syntax.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes, split_command
 
 MIB = 1024 * 1024
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.compose.nodes import MapNode, ScalarNode, to_plain
-from orch_cli.compose.report import Report
-from orch_cli.compose.yaml_reader import read_yaml, resolve_scalar
+from orch_compose.syntax.nodes import MapNode, ScalarNode, to_plain
+from orch_compose.syntax.report import Report
+from orch_compose.syntax.yaml_reader import read_yaml, resolve_scalar
 
 
 def read(text: str) -> tuple[MapNode | None, list[str]]:

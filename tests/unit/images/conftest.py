@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.store import ImageStore
+from orch_images.store import ImageStore
 
 
 @pytest.fixture(autouse=True)

@@ -14,10 +14,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from orch_agent.images.errors import ImageError
-from orch_agent.images.extract import Extractor
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.tarstream import TarStream
+from orch_images.errors import ImageError
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import TarStream
 
 pytestmark = pytest.mark.slow
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.errors import ArchiveRefused, DigestMismatch, ImageNotFound, LimitExceeded
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.saving import Saving
-from orch_agent.images.store import ImageStore
+from orch_images.errors import ArchiveRefused, DigestMismatch, ImageNotFound, LimitExceeded
+from orch_images.export import Saving
+from orch_images.limits import UnpackLimits
+from orch_images.store import ImageStore
 from unit.images.archives import config_of, docker_save, entry, folder, oci_layout, tar
 
 pytestmark = [
@@ -172,8 +172,8 @@ def test_a_compression_bomb_is_stopped(tmp_path: Path) -> None:
 
 LOADER = """
 import pathlib, sys
-from orch_agent.images.saving import Saving
-from orch_agent.images.store import ImageStore
+from orch_images.export import Saving
+from orch_images.store import ImageStore
 store = ImageStore(pathlib.Path(sys.argv[1]), durable=False)
 print("ready", flush=True)
 store.load(pathlib.Path(sys.argv[2]))

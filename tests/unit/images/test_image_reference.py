@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_agent.images import reference
-from orch_agent.images.errors import InvalidReference
+from orch_images import reference
+from orch_images.errors import InvalidReference
 
 HEX = "a" * 64
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from orch_agent.images import compression
-from orch_agent.images.digests import chain_ids, of_bytes
-from orch_agent.images.errors import LimitExceeded
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.registry.pull import name_to_pull, pull
-from orch_agent.images.store import ImageStore
-from orch_proto.image_scope import ImageScope
+from orch_images.digests import chain_ids, of_bytes
+from orch_images.errors import LimitExceeded
+from orch_images.limits import UnpackLimits
+from orch_images.registry.pull import name_to_pull, pull
+from orch_images.store import ImageStore
+from orch_images.tar import compression
+from orch_model.image_scope import ImageScope
 from unit.images.archives import entry, tar
 from unit.images.registries import BadRegistry, image
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.build.errors import DockerfileError
-from orch_agent.images.errors import ArchiveRefused, ImageInUse, ImageNotFound, InvalidReference, StoreCorrupt
-from orch_agent.images.model import HealthCheck, read_config, write_config
-from orch_agent.images.snapshots import Snapshots
-from orch_agent.images.store import ImageStore
+from orch_images.build_errors import DockerfileError
+from orch_images.errors import ArchiveRefused, ImageInUse, ImageNotFound, InvalidReference, StoreCorrupt
+from orch_images.layers.snapshots import Snapshots
+from orch_images.model import HealthCheck, read_config, write_config
+from orch_images.store import ImageStore
 from unit.images.archives import ARCHITECTURE, docker_save, entry, folder, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root")

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.errors import ArchiveRefused, LimitExceeded
-from orch_agent.images.extract import Extractor
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.tarstream import TarStream
+from orch_images.errors import ArchiveRefused, LimitExceeded
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import TarStream
 from unit.images.archives import entry, folder, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")

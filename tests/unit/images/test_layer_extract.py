@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.beneath import OPAQUE_XATTR
-from orch_agent.images.errors import ArchiveRefused
-from orch_agent.images.extract import Extractor
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.tarstream import TarStream
+from orch_images.errors import ArchiveRefused
+from orch_images.layers.safe_path import OPAQUE_XATTR
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import TarStream
 from unit.images.archives import entry, folder, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root")

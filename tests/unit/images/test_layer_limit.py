@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from orch_agent.images.files import remove_tree
-from orch_agent.images.layer_limit import LayerLimit
+from orch_images.files import remove_tree
+from orch_images.layers.size_limit import LayerLimit
 
 LIMIT_BYTES = 1 << 20
 

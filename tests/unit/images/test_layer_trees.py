@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.beneath import OPAQUE_XATTR
-from orch_agent.images.errors import StoreCorrupt
-from orch_agent.images.extract import Extractor
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.merged import Attributes, LayerWriter, MergedTree, PathProblem
-from orch_agent.images.tarstream import TarStream
-from orch_agent.images.tarwrite import write_layer
+from orch_images.errors import StoreCorrupt
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
+from orch_images.layers.pack import write_layer
+from orch_images.layers.safe_path import OPAQUE_XATTR
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import TarStream
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners and whiteouts: needs root")
 LIMITS = UnpackLimits()

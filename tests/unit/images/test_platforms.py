@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from orch_agent.images import host_platform
-from orch_agent.images.errors import ArchiveRefused, ImageNotFound
-from orch_agent.images.model import ImageInfo
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.registry.settings import Settings
-from orch_agent.images.saving import Saving
-from orch_agent.images.selection import select
-from orch_agent.images.store import ImageStore
-from orch_proto.platforms import ImagePlatform, can_run
+from orch_images import host_platform
+from orch_images.errors import ArchiveRefused, ImageNotFound
+from orch_images.export import Saving
+from orch_images.model import ImageInfo
+from orch_images.registry.pull import pull
+from orch_images.registry.settings import Settings
+from orch_images.selection import select
+from orch_images.store import ImageStore
+from orch_model.platforms import ImagePlatform, can_run
 from unit.images.archives import OCI_INDEX, OCI_MANIFEST, config_of, digest, entry, tar
 from unit.images.registries import BadRegistry, image
 

@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from orch_agent.images.digests import CHUNK_BYTES, HashingReader, of_bytes
-from orch_agent.images.errors import ArchiveRefused
-from orch_agent.images.read_ahead import ReadAhead
+from orch_images.digests import CHUNK_BYTES, HashingReader, of_bytes
+from orch_images.errors import ArchiveRefused
+from orch_images.tar.read_ahead import ReadAhead
 
 
 def test_what_is_read_is_what_the_source_has() -> None:

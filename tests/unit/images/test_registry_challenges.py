@@ -5,12 +5,12 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from orch_agent.images import reference
-from orch_agent.images.registry import challenges
-from orch_agent.images.registry.client import RegistryClient
-from orch_agent.images.registry.credentials import Credentials
-from orch_agent.images.registry.manifests import Descriptor
-from orch_agent.images.registry.settings import Settings
+from orch_images import reference
+from orch_images.manifests import Descriptor
+from orch_images.registry import challenges
+from orch_images.registry.client import RegistryClient
+from orch_images.registry.credentials import Credentials
+from orch_images.registry.settings import Settings
 from unit.images.archives import digest
 from unit.images.registries import USER, BadRegistry
 

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from orch_agent.images.errors import ArchiveRefused, LimitExceeded
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.registry import client, pace
-from orch_agent.images.registry import pull as pulling
-from orch_agent.images.registry.errors import NotInRegistry, RegistryBusy, RegistryError, RegistryUnreachable
-from orch_agent.images.registry.pace import Patience
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.registry.settings import RegistrySettings, Settings
-from orch_agent.images.store import ImageStore
+from orch_images.errors import ArchiveRefused, LimitExceeded
+from orch_images.limits import UnpackLimits
+from orch_images.registry import client, pace
+from orch_images.registry import pull as pulling
+from orch_images.registry.errors import NotInRegistry, RegistryBusy, RegistryError, RegistryUnreachable
+from orch_images.registry.pace import Patience
+from orch_images.registry.pull import pull
+from orch_images.registry.settings import RegistrySettings, Settings
+from orch_images.store import ImageStore
 from unit.images.archives import entry, tar
 from unit.images.registries import BadRegistry, Content, image
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images import reference
-from orch_agent.images.registry.client import RegistryClient
-from orch_agent.images.registry.credentials import Credentials
-from orch_agent.images.registry.errors import RegistryUnreachable, SettingsInvalid
-from orch_agent.images.registry.proxies import proxy_for
-from orch_agent.images.registry.settings import RegistrySettings, Settings
+from orch_images import reference
+from orch_images.registry.client import RegistryClient
+from orch_images.registry.credentials import Credentials
+from orch_images.registry.errors import RegistryUnreachable, SettingsInvalid
+from orch_images.registry.proxies import proxy_for
+from orch_images.registry.settings import RegistrySettings, Settings
 from unit.images.registries import DEADLINE_S, USER, RealRegistry
 from unit.images.test_registry_pull import needs_registry, own_certificate
 

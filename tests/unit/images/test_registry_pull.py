@@ -25,12 +25,13 @@ from cryptography.x509.oid import NameOID
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_agent.images.errors import ArchiveRefused, DigestMismatch, DiskFull, ImageError, ImageNotFound
-from orch_agent.images.registry import download, manifests, pace
-from orch_agent.images.registry.errors import NotInRegistry, RegistryDenied, RegistryError, RegistryUnreachable
-from orch_agent.images.registry.pull import pull, resolve
-from orch_agent.images.registry.settings import RegistrySettings, Settings
-from orch_agent.images.store import ImageStore
+from orch_images import manifests
+from orch_images.errors import ArchiveRefused, DigestMismatch, DiskFull, ImageError, ImageNotFound
+from orch_images.registry import download, pace
+from orch_images.registry.errors import NotInRegistry, RegistryDenied, RegistryError, RegistryUnreachable
+from orch_images.registry.pull import pull, resolve
+from orch_images.registry.settings import RegistrySettings, Settings
+from orch_images.store import ImageStore
 from unit.images.archives import OCI_INDEX, config_of, digest, entry, folder, tar
 from unit.images.registries import DOCKER_MANIFEST, DOCKER_REGISTRY, BadRegistry, Content, RealRegistry, image, index
 
@@ -383,7 +384,7 @@ def test_what_is_not_there_is_told_in_the_words_of_swarm(store: ImageStore, bad:
 
 WORK = """
 import signal, socket
-from orch_agent import image_worker
+from orch_agent.image_jobs import process
 signal.signal(signal.SIGTERM, image_worker.stop)
 image_worker.work(socket.socket(fileno=0))
 """

@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images import reference
-from orch_agent.images.errors import ImageNotFound, InvalidReference
-from orch_agent.images.model import ConfigDocument, ImageConfig, write_config
-from orch_agent.images.registry.errors import RegistryDenied, RegistryUnreachable
-from orch_agent.images.registry.meter import Phase, Transfer
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.registry.push import push
-from orch_agent.images.registry.settings import Settings
-from orch_agent.images.store import ImageStore
+from orch_images import reference
+from orch_images.errors import ImageNotFound, InvalidReference
+from orch_images.model import ConfigDocument, ImageConfig, write_config
+from orch_images.registry.errors import RegistryDenied, RegistryUnreachable
+from orch_images.registry.meter import Phase, Transfer
+from orch_images.registry.pull import pull
+from orch_images.registry.push import push
+from orch_images.registry.settings import Settings
+from orch_images.store import ImageStore
 from unit.images.archives import ARCHITECTURE, docker_save, entry, folder, tar
 from unit.images.registries import DOCKER_REGISTRY, BadRegistry, RealRegistry, image
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images.registry import credentials
-from orch_agent.images.registry.credentials import Credentials
-from orch_agent.images.registry.errors import SettingsInvalid
-from orch_agent.images.registry.settings import Endpoint, read_settings
+from orch_images.registry import credentials
+from orch_images.registry.credentials import Credentials
+from orch_images.registry.errors import SettingsInvalid
+from orch_images.registry.settings import Endpoint, read_settings
 
 
 def test_the_file_names_mirrors_authorities_and_what_is_insecure(tmp_path: Path) -> None:

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.images import digests, reference
-from orch_agent.images.errors import ArchiveRefused, DigestMismatch, ImageNotFound
-from orch_agent.images.model import ConfigDocument, ImageConfig, write_config
-from orch_agent.images.registry.pull import pull
-from orch_agent.images.registry.settings import Settings
-from orch_agent.images.saving import Saving
-from orch_agent.images.store import ImageStore
+from orch_images import digests, reference
+from orch_images.errors import ArchiveRefused, DigestMismatch, ImageNotFound
+from orch_images.export import Saving
+from orch_images.model import ConfigDocument, ImageConfig, write_config
+from orch_images.registry.pull import pull
+from orch_images.registry.settings import Settings
+from orch_images.store import ImageStore
 from unit.images.archives import ARCHITECTURE, OCI_INDEX, digest, docker_save, entry, folder, tar
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image, index
 

@@ -2,9 +2,9 @@
 
 import json
 
-from orch_agent.images import reference
-from orch_agent.images.model import ConfigDocument, ImageConfig, write_config
-from orch_agent.images.store import ImageStore
+from orch_images import reference
+from orch_images.model import ConfigDocument, ImageConfig, write_config
+from orch_images.store import ImageStore
 
 
 def add(store: ImageStore, user: str, copied_at: int | None = None) -> str:

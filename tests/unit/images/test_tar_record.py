@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_agent.images.errors import ArchiveRefused, StoreCorrupt
-from orch_agent.images.layers import LayerStore
-from orch_agent.images.limits import DEFAULT_UNPACK_LIMITS
-from orch_agent.images.tarrecord import TarRecorder
+from orch_images.errors import ArchiveRefused, StoreCorrupt
+from orch_images.layers.store import LayerStore
+from orch_images.layers.tar_record import TarRecorder
+from orch_images.limits import DEFAULT_UNPACK_LIMITS
 from unit.images.archives import digest, entry, folder, hardlink, symlink, tar
 
 FORMS = [tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT]

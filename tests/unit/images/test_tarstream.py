@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_agent.images.errors import ArchiveRefused, LimitExceeded
-from orch_agent.images.limits import UnpackLimits
-from orch_agent.images.tarstream import EntryKind, TarEntry, TarStream
+from orch_images.errors import ArchiveRefused, LimitExceeded
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import EntryKind, TarEntry, TarStream
 from unit.images.archives import entry, folder, symlink, tar
 
 LIMITS = UnpackLimits()

@@ -14,11 +14,11 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_agent.images.compression import opened
-from orch_agent.images.errors import ArchiveRefused
-from orch_agent.images.merged import Attributes, LayerWriter, MergedTree
-from orch_agent.images.model import read_config
-from orch_agent.images.store import ImageStore
+from orch_images.errors import ArchiveRefused
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
+from orch_images.model import read_config
+from orch_images.store import ImageStore
+from orch_images.tar.compression import opened
 from unit.images.archives import docker_save, entry, folder, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")

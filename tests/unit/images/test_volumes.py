@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.volumes import InvalidVolumeName, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import InvalidVolumeName, VolumeInUse, VolumeNotFound, VolumeStore
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes keep owners: needs root")
 

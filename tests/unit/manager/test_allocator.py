@@ -8,9 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager.allocator.addresses import AddressBook, NetworkBook, NoAddress, check_subnet, choose_subnet
-from orch_manager.allocator.planning import unique_local_pool
-from orch_manager.allocator.ports import PortBook
+from orch_manager.control_loops.allocator.addresses import (
+    AddressBook,
+    NetworkBook,
+    NoAddress,
+    check_subnet,
+    choose_subnet,
+)
+from orch_manager.control_loops.allocator.planning import unique_local_pool
+from orch_manager.control_loops.allocator.ports import PortBook
 from orch_proto.types_pb2 import IpamPool, PortConfig, PublishMode
 
 _INGRESS = PublishMode.PUBLISH_MODE_INGRESS

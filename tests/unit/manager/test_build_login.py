@@ -7,12 +7,12 @@ import contextvars
 import pytest
 
 from orch_manager.relay.build_login import build_login
-from orch_manager.relay.errands import Errands
+from orch_manager.relay.grants import Errands
 from orch_manager.store.tables import State
+from orch_model.registries import login_name
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import ImageBuildCall, ImageFetchCall, RegistryLogin, RelayCall
 from orch_proto.objects_pb2 import Node, Secret
-from orch_proto.registries import login_name
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind

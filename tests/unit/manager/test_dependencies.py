@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.control.stacks.deploy import in_order
 from orch_manager.control.stacks.versions import with_new_spec
-from orch_manager.orchestrator import slots, updating
-from orch_manager.orchestrator.dependencies import awaited, begin_waiting, restarts_with
-from orch_manager.orchestrator.slots import Create, Situation
+from orch_manager.control_loops.orchestrator import rolling_update, slots
+from orch_manager.control_loops.orchestrator.dependencies import awaited, begin_waiting, restarts_with
+from orch_manager.control_loops.orchestrator.slots import Create, Situation
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, RestartCondition, UpdateState
@@ -174,7 +174,7 @@ def test_an_update_of_a_program_that_ends_is_completed() -> None:
     job.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     job.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     done = task(1, states.COMPLETE, desired=states.SHUTDOWN)
-    _, change = updating.decide(Situation(job, [done], {}, 60_000))
+    _, change = rolling_update.decide(Situation(job, [done], {}, 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import NodeAssignments, in_messages

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_proto.generic_resources import are_free, claim, parse_offers, values_by_kind
+from orch_model.generic_resources import are_free, claim, parse_offers, values_by_kind
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager import tasks as states
-from orch_manager.orchestrator import slots, updating
-from orch_manager.orchestrator.slots import Create, Decisions, SetDesired, Situation
-from orch_manager.scheduler.nodes import NodeSet
-from orch_manager.scheduler.placing import place
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator import rolling_update, slots
+from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation
+from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.placement import place
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
 from orch_proto.types_pb2 import PortConfig, PublishMode, UpdateState
@@ -163,11 +163,11 @@ def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     wanted.update_status.started_at_unix_ms = NOW_MS - 1000
     soup = [task(name, name) for name in where]
-    decisions, change = updating.decide(Situation(wanted, soup, where, NOW_MS))
+    decisions, change = rolling_update.decide(Situation(wanted, soup, where, NOW_MS))
     assert change is None
     assert created(decisions) == [("a", states.READY)]
     fresh = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
-    _, change = updating.decide(Situation(wanted, fresh, where, NOW_MS + 60_000))
+    _, change = rolling_update.decide(Situation(wanted, fresh, where, NOW_MS + 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
 
@@ -210,7 +210,7 @@ def test_an_update_is_not_over_while_a_node_with_the_old_version_is_away() -> No
     wanted = service(version=2)
     wanted.spec.task.disconnect_grace_ms = 3_600_000
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    _, change = updating.decide(
+    _, change = rolling_update.decide(
         Situation(wanted, [task("a2", "a", version=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000)
     )
     assert change is None
@@ -222,7 +222,7 @@ def test_a_failed_update_names_the_node() -> None:
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     broken = task("a2", "a", version=2, state=states.FAILED)
     broken.status.timestamp_unix_ms = NOW_MS
-    _, change = updating.decide(Situation(wanted, [broken], cluster(node("a")), NOW_MS))
+    _, change = rolling_update.decide(Situation(wanted, [broken], cluster(node("a")), NOW_MS))
     assert change is not None
     assert change.message == "update paused: 1 of 1 tasks failed, the first on node a-host"
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.ca.scope import StackScope
+from orch_manager.authorization.scope import StackScope
 from orch_manager.control import validation
+from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
 from orch_manager.dispatcher.endpoints import _add_task
-from orch_manager.keepers.volume_claims import VolumeClaimRecorder
 from orch_manager.store.tables import State
+from orch_model.templates.placeholders import fill_in
 from orch_proto import defaults
 from orch_proto.control_pb2 import UpdateRequest
 from orch_proto.dispatcher_pb2 import ServiceOnNetwork
 from orch_proto.objects_pb2 import Node, Task, Volume, VolumeClaim
-from orch_proto.placeholders import fill_in
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME, TASK_STATE_RUNNING
 from orch_rpc.callers import Caller, CallerKind

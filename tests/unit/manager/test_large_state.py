@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_cli.commands.common import fetch
+from orch_cli.queries import fetch
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ListRequest, RemoveStackRequest
 from orch_proto.specs_pb2 import StackSpec

@@ -8,14 +8,14 @@ from itertools import product
 
 import pytest
 
-from orch_manager.allocator.ports import PortBook
 from orch_manager.control import validation
 from orch_manager.control.stacks.ports import PortCheck, check_ports, new_ports
-from orch_manager.scheduler.nodes import NodeSet
-from orch_manager.scheduler.placing import place
+from orch_manager.control_loops.allocator.ports import PortBook
+from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.store.tables import State
+from orch_model.network.published_ports import PortIndex
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task
-from orch_proto.published_ports import PortIndex
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, PortConfig
 

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from orch_manager.allocator.addresses import AddressBook, NoAddress
-from orch_manager.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.control import validation
-from orch_manager.scheduler.filters import Demand, refusal
-from orch_manager.scheduler.nodes import NodeInfo
+from orch_manager.control_loops.allocator.addresses import AddressBook, NoAddress
+from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
+from orch_manager.control_loops.scheduler.filters import Demand, refusal
+from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import Overlay
-from orch_proto.network_needs import first_missing, needs_of
-from orch_proto.node_policy import Policy
+from orch_model.network.features import first_missing, needs_of
+from orch_model.node_policy import Policy
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
 from orch_proto.types_pb2 import IpamPool

@@ -8,10 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager import tasks as states
-from orch_manager.orchestrator import slots
-from orch_manager.orchestrator.slots import Create, SetDesired, Situation
-from orch_proto import defaults, restart
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator import slots
+from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation
+from orch_model import restart
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
 from orch_proto.types_pb2 import RestartCondition, RestartPolicy

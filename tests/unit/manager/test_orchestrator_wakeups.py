@@ -1,6 +1,6 @@
 """Which changes of a node make the orchestrator reconcile all services."""
 
-from orch_manager.orchestrator.loop import Orchestrator
+from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.store.schema import copy_of
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.dispatcher.partings import Partings
+from orch_manager.dispatcher.draining import Partings
 
 
 def test_a_task_may_be_stopped_when_the_last_node_has_confirmed() -> None:

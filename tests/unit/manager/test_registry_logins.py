@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.control import validation
-from orch_manager.control.queries import public
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.endpoints import EndpointBook
+from orch_manager.queries import public
 from orch_manager.registry_logins import login_for, refuse_login
 from orch_manager.store.tables import State
+from orch_model.registries import login_name, registry_of, stack_of
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Secret, Stack, Task
-from orch_proto.registries import login_name, registry_of, stack_of
 from orch_rpc.errors import InvalidArgument
 
 HOST = "registry.example:5000"

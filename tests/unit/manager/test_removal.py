@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.clock import IdSource
-from orch_manager.keepers.removal import Removal
+from orch_manager.control_loops.cleanup.removal import Removal
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import Overlay, Transaction
-from orch_manager.workspace import Workspace
+from orch_manager.store.workspace import Workspace
 from orch_proto.objects_pb2 import Network, Task
 
 

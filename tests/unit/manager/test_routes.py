@@ -8,13 +8,13 @@ from typing import cast
 import pytest
 
 from orch_cli.doctor.subnets import subnet_clashes
-from orch_manager.allocator.addresses import NoAddress
-from orch_manager.allocator.planning import additional_pool, automatic_subnet
+from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.planning import additional_pool, automatic_subnet
 from orch_manager.store.tables import Reader, State
 from orch_manager.store.transaction import Overlay
+from orch_model.network.routes import summarize
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, NodeDescription
-from orch_proto.routes import summarize
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.control.queries import tasks_within_stacks
 from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.queries import tasks_within_stacks
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.errors import InvalidArgument

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.ca.scope import _powers
+from orch_manager.authorization.scope import _powers
 from orch_manager.control import validation
-from orch_manager.control.queries import public
 from orch_manager.control.stacks.changes import field_changes
-from orch_manager.scheduler.nodes import NodeSet
-from orch_manager.scheduler.placing import place
-from orch_proto import privileges
+from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.queries import public
+from orch_model import privileges
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, NodeStatus, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME

@@ -12,16 +12,16 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 from free_ports import free_ports, is_listening
-from orch_agent import certificates
+from orch_agent.daemon import certificate_renewal
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import ConfigSpec, NodeAvailability, NodeRole
 from orch_proto.types_pb2 import Annotations, ObjectKind
 from orch_rpc.addresses import Address
+from orch_rpc.bootstrap import FoundedTrust, found_trust
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OrchError, rpc_errors
-from orch_rpc.founding import FoundedTrust, found_trust
 from orch_rpc.identity import Identity, IdentityStore
 
 CLUSTER_ID = "c" * 25
@@ -199,7 +199,7 @@ class ManagerCluster:
         """One more manager, with a certificate by the manager token."""
         through = through or self.nodes[0]
         node = ManagerNode(self._folder, f"m{next(self._numbers)}")
-        joined = await certificates.join(through.address, self.trust.manager_token, hostname=node.name)
+        joined = await certificate_renewal.join(through.address, self.trust.manager_token, hostname=node.name)
         node.own(joined.identity)
         node.begin = ["--join", str(through.address)]
         self.nodes.append(node)

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 
 from orch_manager.clock import SystemClock
-from orch_manager.faults import NotLeading
+from orch_manager.errors import NotLeading
 from orch_manager.forwarding.forwarder import NOT_LEADING, Forwarder
 from orch_manager.forwarding.leader import Leader
 from orch_manager.forwarding.methods import METHODS

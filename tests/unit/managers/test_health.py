@@ -10,7 +10,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from orch_manager.health import CONTROL
+from orch_manager.observability.health import CONTROL
 from orch_rpc.channels import unix_channel
 from unit.managers.manager_cluster import ManagerNode, managers, until
 

@@ -36,7 +36,7 @@ async def make_backup(node: ManagerNode, file: Path) -> None:
 def restore(node: ManagerNode, backup: Path) -> subprocess.CompletedProcess[str]:
     arguments = ["--backup", backup, "--state-dir", node.folder / "state", "--identity-dir", node.folder]
     arguments += ["--advertise-address", str(node.address)]
-    command = [sys.executable, "-m", "orch_manager.restoring", *map(str, arguments)]
+    command = [sys.executable, "-m", "orch_manager.restore", *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from orch_network.addresses import parse_address
-from orch_network.balancing import Balancing
+from orch_network.datapath.balancing import Balancing
+from orch_network.datapath.rules import ROUTER_BACKENDS
 from orch_network.protocol import Endpoint, Service
-from orch_network.rules import ROUTER_BACKENDS
 
 
 def served_by(balancing: Balancing) -> set[bytes]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from orch_network.addresses import IPV4, IPV6
-from orch_network.claims import PortClaims, PortKey
+from orch_network.host.port_reservations import PortClaims, PortKey
 
 HOST = "127.0.0.1"
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_network.dns import message, zone
-from orch_network.dns.kept import KeptAnswers
+from orch_network.dns.cache import KeptAnswers
 from orch_network.dns.message import MalformedMessage, Records, build_answer, parse_query
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_network.protocol import Endpoint, Service

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from orch_network.engine import Engine
 from orch_network.errors import KernelError
+from orch_network.server.engine import Engine
 
 
 def test_a_refusal_of_the_kernel_does_not_end_forgetting() -> None:

@@ -11,6 +11,7 @@ from pyroute2.netlink.rtnl.ndmsg import ndmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from orch_network.addresses import IPV4, IPV6, parse_subnet
+from orch_network.datapath.rules import node_ruleset, read_slot_word, router_ruleset, slot_word, task_ruleset
 from orch_network.kernel import nftexpr
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import Request, attribute, iterate_attributes, nested, parse_attributes, text
@@ -22,7 +23,6 @@ from orch_network.kernel.nftables import (
     ElementSet,
     concatenated_type,
 )
-from orch_network.rules import node_ruleset, read_slot_word, router_ruleset, slot_word, task_ruleset
 
 MAC = bytes.fromhex("02420a000105")
 ADDRESS = bytes((10, 0, 1, 5))

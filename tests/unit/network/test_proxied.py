@@ -8,7 +8,7 @@ import pytest
 
 from orch_network.addresses import IPV4, IPV6, Family
 from orch_network.protocol import PublishedPort
-from orch_network.proxy.wanted import proxied_at
+from orch_network.proxy.desired import proxied_at
 
 PORT = PublishedPort("tcp", 8080, "net1", "web", 80)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_network.datapath.remotes import Remotes
 from orch_network.protocol import Remote, Service
-from orch_network.remotes import Remotes
 
 ADDRESSES = st.sampled_from([f"10.0.1.{number}" for number in range(2, 7)])
 NODES = st.sampled_from([f"192.0.2.{number}" for number in range(1, 4)])

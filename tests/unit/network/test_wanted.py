@@ -14,10 +14,13 @@ from hypothesis import strategies as st
 
 from orch_network import limits, protocol
 from orch_network.addresses import IPV4, IPV6, parse_subnet
+from orch_network.datapath.address_family import Uplink
+from orch_network.datapath.tables import change_elements
+from orch_network.datapath.task_link import link_name
 from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
+from orch_network.host.node import free_uplink, uplink_name
 from orch_network.kernel.nftables import Batch
 from orch_network.netd import parse_options
-from orch_network.node import free_uplink, uplink_name
 from orch_network.protocol import (
     Endpoint,
     Network,
@@ -31,10 +34,7 @@ from orch_network.protocol import (
     read_task,
     to_json,
 )
-from orch_network.side import Uplink
 from orch_network.store import WantedStore
-from orch_network.tables import change_elements
-from orch_network.tasklink import link_name
 
 VALUES = [
     (read_network, Network("n1", "stack_front", "10.0.1.0/24", "10.0.1.1", internal=True, mtu=1450)),

@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.playground import delays, faults, partition, power
-from orch_cli.playground.delay_line import MOST_FRAMES, Way, tap_name
-from orch_cli.playground.layout import Layout
-from orch_cli.playground.processes import identify, with_folder_option
+from orch_playground import delays, faults, partition, power
+from orch_playground.delay_line import MOST_FRAMES, Way, tap_name
+from orch_playground.layout import Layout
+from orch_playground.processes import identify, with_folder_option
 from orch_rpc.errors import InvalidArgument
 
 FIVE = Layout("x", IPv4Network("10.9.0.0/24"), 5)

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.playground import record
-from orch_cli.playground.layout import DEFAULT_SUBNET, Layout
-from orch_cli.playground.leftovers import mounts_beneath, unescape
-from orch_cli.playground.network import overlapping_route
-from orch_cli.playground.processes import ProcessId, identify
+from orch_playground import record
+from orch_playground.layout import DEFAULT_SUBNET, Layout
+from orch_playground.leftovers import mounts_beneath, unescape
+from orch_playground.network import overlapping_route
+from orch_playground.processes import ProcessId, identify
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 
 ROUTES = """\

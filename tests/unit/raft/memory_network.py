@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 from orch_raft.core.messages import Message
 from orch_raft.engine import Member
-from orch_raft.transport.seam import Receiver, SnapshotOpener
+from orch_raft.transport.interface import Receiver, SnapshotOpener
 
 PIECE_BYTES = 1000
 

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from orch_manager.metrics import ManagerMetrics, RaftObserver
+from orch_manager.observability.metrics import ManagerMetrics, RaftObserver
+from orch_model.support import logs
 from orch_raft import driver
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
 from orch_raft.errors import MembershipError, NotLeader, OutcomeUnknown, ProposalError, ReadUnconfirmed, Removed
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import found_cluster, prepare_joiner
-from orch_rpc import logs
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.memory_network import MemoryNetwork, MemoryTransport
 

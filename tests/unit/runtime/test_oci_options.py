@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_runtime.oci.options import COMMANDS, WrongUsage, parse, usage
+from orch_runtime.oci.cli.options import COMMANDS, WrongUsage, parse, usage
 from orch_runtime.values import read_json, replace, value, write_json
 
 _JSON = st.recursive(

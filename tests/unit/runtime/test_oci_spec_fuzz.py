@@ -14,7 +14,7 @@ from orch_runtime.config.reader import Reader
 from orch_runtime.config.resources import read_limits
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.oci.cgroup import read_extra_writes
-from orch_runtime.oci.spec import read_spec
+from orch_runtime.oci.config.spec import read_spec
 
 _VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=12)

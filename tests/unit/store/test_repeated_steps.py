@@ -3,11 +3,11 @@
 import asyncio
 
 from orch_manager.clock import IdSource, SystemClock
-from orch_manager.loops import LoopDriver
-from orch_manager.orchestrator.loop import Orchestrator
+from orch_manager.control_loops.orchestrator.loop import Orchestrator
+from orch_manager.control_loops.runner import LoopDriver
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.workspace import Workspace
+from orch_manager.store.workspace import Workspace
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_SHUTDOWN
 from unit.store.conftest import StoreBench

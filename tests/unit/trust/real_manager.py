@@ -19,10 +19,10 @@ from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_rpc.addresses import Address
+from orch_rpc.bootstrap import FoundedTrust, found_trust
 from orch_rpc.certificates import Authority
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
-from orch_rpc.founding import FoundedTrust, found_trust
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import manager_channel
 from unit.trust.servers import TestCluster, now_unix_ms

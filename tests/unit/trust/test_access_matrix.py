@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from orch_manager.ca.scope import StackScope
+from orch_manager.authorization.scope import StackScope
 from orch_manager.store.tables import State
+from orch_model.node_requests import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import NodeCall, RelayCall
-from orch_proto.node_questions import READ_ONLY_CALLS
 from orch_rpc.access import RULES, Callers
 from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors

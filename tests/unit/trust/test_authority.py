@@ -11,8 +11,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from orch_agent import certificates as node_certificates
-from orch_agent.certificates import CertificateKeeper, Joined
+from orch_agent.daemon import certificate_renewal as node_certificates
+from orch_agent.daemon.certificate_renewal import CertificateKeeper, Joined
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from orch_proto import defaults
 from orch_rpc import certificates, tokens
+from orch_rpc.bootstrap import found_trust
 from orch_rpc.certificates import CertificateRole, Subject
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
-from orch_rpc.founding import found_trust
 from orch_rpc.identity import Identity, IdentitySource, IdentityStore
 from unit.trust.servers import DAY_MS, TestCluster, now_unix_ms, store_with
 

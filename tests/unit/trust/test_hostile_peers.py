@@ -12,9 +12,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from free_ports import free_ports
-from orch_agent.certificates import join
-from orch_agent.metrics import serve_metrics
-from orch_manager.metrics_http import MetricsServer
+from orch_agent.daemon.certificate_renewal import join
+from orch_agent.observability.metrics import serve_metrics
+from orch_manager.observability.metrics_http import MetricsServer
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AgentMessage

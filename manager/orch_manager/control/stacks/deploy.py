@@ -11,9 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from orch_manager import tasks as states
-from orch_manager.allocator.addresses import NoAddress
-from orch_manager.allocator.planning import SubnetPlan, check_attachments
+from orch_manager import task_states as states
 from orch_manager.clock import IdSource
 from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.policies import check_policies
@@ -24,18 +22,20 @@ from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.ports import PortCheck
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.control.volume_options import inherit_drivers
+from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
+from orch_manager.control_loops.orchestrator import jobs
+from orch_manager.control_loops.orchestrator.dependencies import begin_waiting, restarts_with
+from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
+from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.labels import SUPERSEDED_LABEL
-from orch_manager.orchestrator import jobs
-from orch_manager.orchestrator.dependencies import begin_waiting, restarts_with
-from orch_manager.orchestrator.slots import Slots
-from orch_manager.orchestrator.updating import PAUSED
 from orch_manager.registry_logins import refuse_login
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import Reader
+from orch_model.modes import is_job
+from orch_model.support.batching import by_size
 from orch_proto import defaults
-from orch_proto.batching import by_size
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
-from orch_proto.modes import is_job
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate

@@ -8,19 +8,19 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 
-from orch_manager import tasks as states
+from orch_manager import task_states as states
 from orch_manager.cluster_policy import cluster_rules
-from orch_manager.orchestrator import jobs, slots, updating
-from orch_manager.orchestrator.slots import Create, SetDesired, Situation, Slots
-from orch_manager.scheduler.filters import Demand, explain, refusal
-from orch_manager.scheduler.nodes import NodeSet
-from orch_manager.scheduler.placing import Placement, place
+from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
+from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation, Slots
+from orch_manager.control_loops.scheduler.filters import Demand, explain, refusal
+from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import Reader
-from orch_proto import network_needs
+from orch_model.job_runs import current_run
+from orch_model.modes import Slot, is_job, slot_of
+from orch_model.network import features
 from orch_proto.control_pb2 import PlacementPlan
-from orch_proto.job_runs import current_run
-from orch_proto.modes import Slot, is_job, slot_of
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 
 
@@ -38,7 +38,7 @@ class _Rollout:
         self._situation = situation
         self._nodes = nodes
         self._networks = networks
-        self._config = updating.config_in_force(situation)
+        self._config = rolling_update.config_in_force(situation)
         self._plan = PlacementPlan(service_name=situation.service.spec.annotations.name)
         self._slots = Slots(situation)
         actions = (jobs.decide if is_job(situation.service) else slots.decide)(situation).actions
@@ -57,15 +57,15 @@ class _Rollout:
         for slot, live in self._slots.live.items():
             left = [task for task in live if task.id not in stopped]
             self._plan.stopped += not left and slot not in self._pending
-            self._old[slot] = [task for task in left if updating.needs_replacement(self._slots, task)]
+            self._old[slot] = [task for task in left if rolling_update.needs_replacement(self._slots, task)]
             current = [task for task in left if task not in self._old[slot]]
             if current and current[0].status.state < states.ASSIGNED:
                 self._pending[slot] = self._new_task(slot)
-                if not updating.starts_first(self._config, left):
+                if not rolling_update.starts_first(self._config, left):
                     self._stop_old(slot)
             elif left and not current and slot not in self._pending and self._slots.takes_new(slot):
                 outdated.append(slot)
-        self._queue = deque(updating.in_update_order(self._slots, outdated))
+        self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
         self._plan.replaced = len(outdated)
 
     def _new_task(self, slot: Slot) -> Task:
@@ -75,7 +75,7 @@ class _Rollout:
         task.endpoint.ports.extend(service.spec.endpoint.ports)
         for attachment in task.spec.networks:
             if network := self._networks.get(attachment.target):
-                task.networks.add(network_id=network.id, needs=network_needs.needs_of(network.spec))
+                task.networks.add(network_id=network.id, needs=features.needs_of(network.spec))
         return task
 
     def _stop_old(self, slot: Slot) -> None:
@@ -84,10 +84,10 @@ class _Rollout:
 
     def start_batch(self) -> list[Task]:
         """Starts the next batch of the update. Returns all tasks that need a node."""
-        batch = updating.batch_size(self._config, outdated=len(self._queue), in_flight=len(self._pending))
+        batch = rolling_update.batch_size(self._config, outdated=len(self._queue), in_flight=len(self._pending))
         for _ in range(batch):
             slot = self._queue.popleft()
-            if not updating.starts_first(self._config, self._old[slot]):
+            if not rolling_update.starts_first(self._config, self._old[slot]):
                 self._stop_old(slot)
             self._pending[slot] = self._new_task(slot)
         self._plan.explanation = ""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager.control.queries import label_of, public
 from orch_manager.control.volume_options import hide_passwords
+from orch_manager.queries import label_of, public
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Overlay
 from orch_proto.control_pb2 import ApplyStackRequest

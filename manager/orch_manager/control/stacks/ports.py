@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 
-from orch_manager.allocator.ports import protocol_name
 from orch_manager.control.network_drivers import refuse_data_path_port
+from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCalls
 from orch_manager.store.tables import Reader
+from orch_model.network.published_ports import ClusterPorts
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
 from orch_proto.objects_pb2 import Service
-from orch_proto.published_ports import ClusterPorts
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PortConfig, PublishMode
 from orch_rpc.errors import FailedPrecondition

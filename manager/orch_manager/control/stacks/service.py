@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from orch_manager.ca.scope import rechecked
+from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.quotas import check_quotas
@@ -15,11 +15,13 @@ from orch_manager.control.stacks.images import ImageFacts, Pin, look_up, pins_of
 from orch_manager.control.stacks.masking import masked
 from orch_manager.control.stacks.ports import new_ports, refuse_taken
 from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.faults import told_as
+from orch_manager.errors import told_as
 from orch_manager.registry_logins import login_for
 from orch_manager.store.store import Store
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
+from orch_model.image_mounts import all_images
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     ApplyStackRequest,
@@ -31,10 +33,8 @@ from orch_proto.control_pb2 import (
     RemoveStackRequest,
     RemoveStackResponse,
 )
-from orch_proto.image_mounts import all_images
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc import logs
 from orch_rpc.errors import InvalidArgument, NotFound
 
 _log = logs.get("control")

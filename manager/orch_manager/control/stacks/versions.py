@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager import tasks as states
-from orch_manager.orchestrator import jobs
-from orch_manager.orchestrator.dependencies import begin_waiting
-from orch_manager.orchestrator.updating import PAUSED, UNFINISHED
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator import jobs
+from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
+from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
 from orch_manager.store.schema import copy_of
+from orch_model.modes import is_job
 from orch_proto.control_pb2 import FieldChange
-from orch_proto.modes import is_job
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState, UpdateStatus

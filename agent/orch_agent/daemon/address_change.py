@@ -1,0 +1,111 @@
+"""Follows a change of the host's address, as after a new DHCP lease.
+
+A node stays on the interface that had its address. It never moves to another interface: traffic that was meant for
+a private network must not move to a public one. Names, and addresses that no interface ever had (NAT), are kept.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from ipaddress import ip_address
+from pathlib import Path
+
+from orch_agent.host.membership import Membership
+from orch_model.support import logs
+from orch_model.support.state_files import write_file
+from orch_network.errors import KernelError
+from orch_network.host.features import addresses_by_link
+from orch_rpc.addresses import parse_address
+
+log = logs.get("network")
+#: The host's addresses by interface name.
+Interfaces = Mapping[str, Sequence[str]]
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """An address that the node joined with, and the interface that had it."""
+
+    address: str
+    interface: str
+
+
+def choose_address(current: str, origin: Origin, interfaces: Interfaces) -> str:
+    """Returns the address to use now.
+
+    In order of preference: the original address, the current one, and the address on the original interface that
+    shares the longest prefix with the original. If the host has none of these, the current address stays.
+    """
+    for address in (origin.address, current):
+        if _interface_of(address, interfaces):
+            return address
+    original = ip_address(origin.address)
+    available = map(ip_address, interfaces.get(origin.interface, ()))
+    candidates = [each for each in available if each.version == original.version]
+    return str(min(candidates, key=lambda each: int(each) ^ int(original))) if candidates else current
+
+
+def _interface_of(host: str, interfaces: Interfaces) -> str:
+    try:
+        address = str(ip_address(host))
+    except ValueError:
+        return ""
+    return next((name for name, addresses in interfaces.items() if address in addresses), "")
+
+
+class AddressTracker:
+    """Remembers across reboots which interfaces the node's addresses belong to."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._path = state_dir / "interfaces.json"
+        #: The present address for each original one.
+        self._replacements: dict[str, str] = {}
+
+    def updated(self, membership: Membership) -> Membership:
+        """Returns the membership with the host's present addresses; unchanged if they cannot be determined."""
+        advertise, listen = parse_address(membership.advertise_address), parse_address(membership.listen_address)
+        hosts = {"advertise": advertise.host, "listen": listen.host, "data_path": membership.data_path_address}
+        try:
+            interfaces = addresses_by_link()
+            origins = self._origins(hosts, interfaces)
+        except (KernelError, OSError) as error:
+            log.warning("node.address_check_failed", why=str(error))
+            return membership
+        hosts |= {use: choose_address(hosts[use], origin, interfaces) for use, origin in origins.items()}
+        self._replacements = {origin.address: hosts[use] for use, origin in origins.items()}
+        old, new = membership.advertise_address, str(replace(advertise, host=hosts["advertise"]))
+        return replace(
+            membership,
+            advertise_address=new,
+            listen_address=str(replace(listen, host=hosts["listen"])),
+            data_path_address=hosts["data_path"],
+            managers=tuple(new if each == old else each for each in membership.managers),
+        )
+
+    def translate(self, address: str) -> str:
+        """Returns a configured ``host:port``, with the node's present address in place of its original one."""
+        host = address.rpartition(":")[0].strip("[]")
+        return address.replace(host, self._replacements.get(host, host), 1)
+
+    def forget(self) -> None:
+        """Drops the record, because the node is about to get addresses for a new membership."""
+        self._path.unlink(missing_ok=True)
+
+    def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, Origin]:
+        saved: dict[str, Origin] = {}
+        # A missing or damaged record is rebuilt from the present addresses.
+        with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+            record = json.loads(self._path.read_bytes())
+            loaded = {use: Origin(**record[use]) for use in hosts if use in record}
+            saved = {use: origin for use, origin in loaded.items() if not ip_address(origin.address).is_unspecified}
+        origins = saved | {
+            use: Origin(saved[use].address if use in saved else host, name)
+            for use, host in hosts.items()
+            if (name := _interface_of(host, interfaces))
+        }
+        if origins != saved:
+            write_file(self._path, json.dumps(origins, default=asdict).encode())
+        return origins

@@ -1,0 +1,442 @@
+"""The agent: everything on this node that is there because it is in a cluster, put together.
+
+Nothing here decides anything; it makes the parts, joins them, and owns their tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+import grpc
+
+from orch_agent.assignments import Holdings
+from orch_agent.daemon.shutdown import NodeShutdown
+from orch_agent.doctor.examination import NetworkDoctor
+from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.host.description import describe_node
+from orch_agent.host.health import NodeHealth
+from orch_agent.host.membership import Membership
+from orch_agent.host.routes import watch_routes
+from orch_agent.image_jobs.build_logins import SOCKET_NAME as LOGINS_SOCKET
+from orch_agent.image_jobs.build_logins import BuildLogins
+from orch_agent.image_jobs.build_server import BuildServer
+from orch_agent.image_jobs.gc import ImageCollection, WaterMarks
+from orch_agent.image_jobs.peers import ImagePeers
+from orch_agent.image_jobs.pool import ImageWorkers
+from orch_agent.image_jobs.pulls import ImagePulls
+from orch_agent.network.data_path import DataPath
+from orch_agent.network.desired_state import Here
+from orch_agent.network.peer_health import PeerWatch
+from orch_agent.network.sync import NetworkSync
+from orch_agent.observability.metrics import NodeCollector, serve_metrics
+from orch_agent.observability.stats import StatsReader
+from orch_agent.packet_client import JsonObject, PacketLink
+from orch_agent.rootless.ports import PortForwarder
+from orch_agent.runtime import Runtime
+from orch_agent.session.calls import NodeCalls
+from orch_agent.session.client import Session
+from orch_agent.session.managers import ManagerLine
+from orch_agent.session.relay import RelayServer
+from orch_agent.task.completions import Completions
+from orch_agent.task.controller import Surroundings
+from orch_agent.task.mounts import mounts_volume
+from orch_agent.task.preparation import Preparation
+from orch_agent.task.record import Records
+from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.store import VolumeStore
+from orch_agent.worker.disk_limits import enforce_disk_limits
+from orch_agent.worker.reporter import StatusReporter
+from orch_agent.worker.worker import Worker
+from orch_images import files
+from orch_images.layers.snapshots import Snapshots
+from orch_images.store import ImageStore
+from orch_model.build.session import SOCKET_NAME
+from orch_model.node_policy import Policy
+from orch_model.support import logs
+from orch_model.templates.placeholders import NodeFacts, slot_name
+from orch_network import limits as network_limits
+from orch_network import protocol
+from orch_network.host.features import can_encrypt
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto import node_pb2 as calls
+from orch_proto import objects_pb2 as objects
+from orch_proto.types_pb2 import GenericResource
+from orch_proto.version import VERSION
+from orch_runtime import names as runtime_names
+
+log = logs.get("agent")
+
+
+@dataclass(frozen=True, slots=True)
+class Places:
+    """Where things are on this node."""
+
+    state_dir: Path
+    run_dir: Path
+    runtime_root: Path
+    network_root: Path
+    manager_socket: Path
+    #: Where slirp4netns takes orders for an orchd that runs without root; None for one with root.
+    slirp_socket: Path | None = None
+    #: What the node allows containers beyond their walls: words of `orch_model.privileges`.
+    policies: tuple[str, ...] = ()
+    #: What the node offers besides CPU and memory.
+    generic_resources: tuple[GenericResource, ...] = ()
+    #: When images that nothing wants are removed; None: when told alone.
+    image_marks: WaterMarks | None = None
+
+
+class NodeEvents(Protocol):
+    """What the leader says of the node rather than of its tasks; and who the node is."""
+
+    @property
+    def certificate_ends_unix_ms(self) -> int:
+        """When the node's certificate ends."""
+
+    @property
+    def is_manager(self) -> bool:
+        """Whether this node runs a manager."""
+
+    def node_changed(self, node: objects.Node) -> None:
+        """The node's own object, as it is now."""
+
+    def managers_changed(self, addresses: tuple[str, ...]) -> None:
+        """The cluster's managers, when they are others than before."""
+
+
+class Agent:
+    """The node's agent, from joining to leaving.
+
+    Args:
+        membership: the node's place in the cluster.
+        hostname: its name.
+        places: its folders and sockets.
+        metrics_address: where /metrics is served, ``host:port``; empty: nowhere.
+        dial: makes the channel to the manager at an address.
+        node: told what the leader says of the node itself.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        hostname: str,
+        places: Places,
+        metrics_address: str,
+        *,
+        dial: Callable[[str], grpc.aio.Channel],
+        node: NodeEvents,
+    ) -> None:
+        self._membership = membership
+        self._events = node
+        self._places = places
+        self._metrics_address = metrics_address
+        description = describe_node(hostname, membership.data_path_address)
+        self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
+        self._hostname = hostname
+        self._images = ImageStore(places.state_dir / "images", sweep=False)  # `ImageCollection` does
+        uploads = places.state_dir / "uploads"
+        files.remove_tree(uploads)  # what was on its way when the node was killed
+        self._snapshots = Snapshots(places.state_dir / "snapshots")
+        self._volumes = VolumeStore(places.state_dir / "volumes")
+        self._mount_points = MountPoints(places.run_dir / "mounts")
+        self._records = Records(places.run_dir / "tasks")
+        self._reporter = StatusReporter()
+        self._runtime_link = PacketLink(
+            "runtime",
+            places.runtime_root / "runtime.sock",
+            on_event=self._runtime_event,
+            on_connected=self._runtime_connected,
+            max_request_bytes=runtime_names.MAX_MESSAGE_BYTES,
+        )
+        self._network_link = PacketLink(
+            "network",
+            places.network_root / "network.sock",
+            on_connected=self._network_connected,
+            max_request_bytes=network_limits.MAX_MESSAGE_BYTES,
+        )
+        self._runtime = Runtime(self._runtime_link)
+        self._health = NodeHealth(self._runtime_link, self._network_link, places.state_dir, places.run_dir)
+        # Without root the node is behind a translator of addresses, which carries no overlay.
+        is_rootless = places.slirp_socket is not None
+        data_path = "" if is_rootless else membership.data_path_address
+        here = Here(membership.node_id) if is_rootless else Here.on_this_host(membership.node_id, data_path)
+        self._network = NetworkSync(self._network_link, here, self._needing_network, forwarded=is_rootless)
+        find_key = self._data_path_key if here.data_path_address and can_encrypt() else None
+        self._data_path = DataPath(here, self._network.peers, self._data_path_changed, find_key)
+        self._doctor = NetworkDoctor(
+            self._network_link,
+            lambda: self._data_path.here,
+            self._held,
+            self._attached_tasks,
+            places.network_root / "netns",
+        )
+        self._stats = StatsReader(self._runtime)
+        workers = self._image_workers = ImageWorkers()
+        pulls = ImagePulls(workers, self._images.root)
+        peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
+        self._preparation = Preparation(
+            node=self._node,
+            held=self._held,
+            images=self._images,
+            snapshots=self._snapshots,
+            volumes=self._volumes,
+            mount_points=self._mount_points,
+            network=self._network_link,
+            records=self._records,
+            log_folder=places.state_dir / "logs",
+            host_gateway=membership.host,
+            pull=pulls.pull,
+            fetch=peers.fetch,
+            policies=places.policies,
+            own_folders=(str(places.state_dir), str(places.run_dir)),
+        )
+        self._managers = ManagerLine(membership.managers)
+        self._session = Session(
+            node_id=membership.node_id,
+            managers=self._managers,
+            dial=dial,
+            describe=lambda: describe_node(
+                hostname,
+                data_path,
+                places.policies,
+                self._data_path.here.key,
+                places.generic_resources,
+                problems=self._health.problems,
+            ),
+            reporter=self._reporter,
+            handler=self,
+            applied=self._network.applied,
+            version=VERSION,
+        )
+        logins_socket = places.runtime_root / LOGINS_SOCKET
+        self._build_logins = BuildLogins(membership.node_id, logins_socket, lambda: self._session.channel)
+        self._builds = BuildServer(
+            workers,
+            images=self._images.root,
+            runtime_socket=places.runtime_root / "runtime.sock",
+            network_socket=places.network_root / "network.sock",
+            host_gateway=membership.host,
+            socket=places.manager_socket.with_name(SOCKET_NAME),
+            logins_socket=logins_socket,
+            policy=lambda: Policy.of(places.policies, self._records.policy.cluster, self._records.policy.node),
+        )
+        self._collection = ImageCollection(
+            membership.node_id,
+            self._images,
+            self._images_in_use,
+            lambda: self._session.channel,
+            marks=places.image_marks,
+            secrets_folder=places.runtime_root,
+        )
+        self._relay = RelayServer(
+            node=self._node,
+            images=self._images,
+            preparation=self._preparation,
+            controllers=lambda: self.worker.controllers,
+            scratch=uploads,
+            runtime_socket=places.runtime_root / "runtime.sock",
+            workers=workers,
+            builds=self._builds,
+            peers=peers,
+            collection=self._collection,
+        )
+        self._calls = NodeCalls(
+            transfers=lambda: pulls.transfers | peers.transfers,
+            doctor=self._doctor,
+            network=self._network_link,
+            node=self._node,
+            images=self._images,
+            volumes=self._volumes,
+            stats=self._stats,
+            images_in_use=self._images_in_use,
+            volume_users=self._volume_users,
+            snapshots=self._snapshots,
+            tasks=self._tasks_alive,
+        )
+        self.worker: Worker
+
+    @property
+    def session_connected(self) -> bool:
+        """Whether the leader hears this node."""
+        return self._session.facts.connected
+
+    @property
+    def last_error(self) -> str:
+        """Why there is no session, if there is none."""
+        return "" if self.session_connected else self._session.facts.last_error
+
+    async def run(self) -> None:
+        """Serves until cancelled; containers go on without it."""
+        stop_metrics: Callable[[], None] | None = None
+        try:
+            async with asyncio.TaskGroup() as group:
+                self.worker = Worker(
+                    around=Surroundings(
+                        node_id=self._membership.node_id,
+                        runtime=self._runtime,
+                        preparation=self._preparation,
+                        records=self._records,
+                        completions=Completions(self._places.state_dir / "completions"),
+                        report=self._reporter.report,
+                    ),
+                    preparation=self._preparation,
+                    records=self._records,
+                    reporter=self._reporter,
+                    network=self._network,
+                    group=group,
+                )
+                if self._metrics_address:
+                    stop_metrics = serve_metrics(self._collector(), self._metrics_address)
+                group.create_task(self._runtime_link.run())
+                group.create_task(self._network_link.run())
+                group.create_task(self._health.run(self._session.describe_again))
+                group.create_task(self._network.run())
+                group.create_task(self._network.follow_interfaces())
+                group.create_task(self._network.reconcile())
+                group.create_task(watch_routes(self._session.describe_again))
+                group.create_task(self._data_path.watch())
+                group.create_task(PeerWatch(self._network.peers, self._network.avoid).watch())
+                if self._places.slirp_socket is not None:
+                    group.create_task(self._forwarder(self._places.slirp_socket).run())
+                group.create_task(self._attend())
+                group.create_task(self._builds.run())
+                group.create_task(self._build_logins.run())
+                group.create_task(self._collection.run())
+                group.create_task(self.worker.sweep())
+                group.create_task(enforce_disk_limits(self.worker.controllers, self._snapshots))
+                group.create_task(self.worker.stand_in())
+        finally:
+            if stop_metrics is not None:
+                await asyncio.to_thread(stop_metrics)
+            await self._image_workers.close()  # or systemd reports it as a left-over process
+
+    def _forwarder(self, api: Path) -> PortForwarder:
+        return PortForwarder(api, self._network.published, self.worker.note_unpublished)
+
+    def turn_to_managers_now(self) -> None:
+        """A manager has come up: the session need not wait for its next attempt."""
+        self._session.try_now()
+
+    async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
+        """Takes the node out of service; see `NodeShutdown.run`."""
+        await asyncio.sleep(0)  # `run` creates the worker, and may have been scheduled only just now
+        return await NodeShutdown(self.worker, self._session, self._reporter, self._network).run(reason, limit_s)
+
+    async def remove_kernel_state(self, *, force: bool) -> list[str]:
+        """Ends the network process with all it made, then the supervisor and the keeper; returns notes on failures."""
+        notes = []
+        for link, fields in ((self._network_link, {"remove": True}), (self._runtime_link, {"force": force})):
+            try:
+                await link.call("shutdown", fields, timeout_s=15.0)
+            except (LinkLost, LinkRefused) as error:
+                notes.append(f"{link.name}: {error}")
+        return notes
+
+    # ---- session handler ---------------------------------------------------------------------------
+
+    def assignments(self, received: dispatcher.AssignmentSet) -> None:
+        """Takes an assignment set."""
+        self.worker.assignments(received)
+
+    def session_opened(self, opened: dispatcher.SessionOpened) -> None:
+        """A session has begun."""
+        self.managers_changed(opened.managers)
+        self._events.node_changed(opened.node)
+
+    def let_go(self, told: dispatcher.LetGo) -> None:
+        """Some tasks may be stopped."""
+        self.worker.let_go(told)
+
+    def session_lost(self) -> None:
+        """The session has ended."""
+        self.worker.session_lost()
+
+    def managers_changed(self, addresses: Iterable[str]) -> None:
+        """A manager named all managers."""
+        addresses = list(addresses)
+        if addresses and self._events.is_manager:
+            # Right after an address change, the cluster still lists this node's manager under the old address.
+            addresses.append(self._membership.advertise_address)
+        if self._managers.learned(addresses):
+            self._events.managers_changed(self._managers.addresses)
+
+    def node_changed(self, node: objects.Node) -> None:
+        """The leader changed this node's object; what matters of it comes as assignments."""
+        log.debug("node.changed", availability=node.spec.availability)
+        self._events.node_changed(node)
+
+    async def call(self, call: calls.NodeCall) -> calls.NodeCallResult:
+        """Answers a small question."""
+        return await self._calls.answer(call)
+
+    async def relay(self, relay_id: str, channel: grpc.aio.Channel) -> None:
+        """Serves a long call."""
+        await self._relay.serve(relay_id, channel)
+
+    # ---- inside ------------------------------------------------------------------------------------
+
+    def _runtime_event(self, event: JsonObject) -> None:
+        self.worker.runtime_event(event)
+
+    async def _runtime_connected(self) -> None:
+        await self.worker.runtime_connected()
+
+    async def _network_connected(self) -> None:
+        await self._network.connected()
+
+    async def _attend(self) -> None:
+        # A node that came without its key would be cut off from encrypted networks until it has told it.
+        await self._data_path.learn_key()
+        await self._session.run()
+
+    def _data_path_changed(self, here: Here) -> None:
+        self._network.move(here)
+        self._session.describe_again()
+
+    async def _data_path_key(self) -> bytes:
+        """The node's public key; the one that is known while the network process does not answer."""
+        with suppress(LinkLost, LinkRefused):
+            answer = await self._network_link.call(protocol.OP_KEY, timeout_s=5.0)
+            return bytes.fromhex(answer["key"])
+        return self._data_path.here.key
+
+    def _attached_tasks(self) -> list[str]:
+        return [task_id for task_id, controller in self.worker.controllers.items() if not controller.is_over]
+
+    def _needing_network(self) -> list[str]:
+        return [*self._attached_tasks(), *self._doctor.task_ids]
+
+    def _held(self) -> Holdings:
+        return self.worker.held
+
+    def _collector(self) -> NodeCollector:
+        return NodeCollector(
+            loop=asyncio.get_running_loop(),
+            controllers=lambda: self.worker.controllers,
+            stats=self._stats,
+            facts=lambda: self._session.facts,
+            certificate_ends_unix_ms=lambda: self._events.certificate_ends_unix_ms,
+            network=self._network_link,
+            image_bytes_freed=lambda: self._collection.freed_bytes,
+        )
+
+    def _images_in_use(self) -> set[str]:
+        return self._mount_points.image_ids() | {
+            controller.image_id
+            for controller in list(self.worker.controllers.values())
+            if controller.image_id and not controller.is_put_away
+        }
+
+    def _tasks_alive(self) -> set[str]:
+        return {task_id for task_id, controller in list(self.worker.controllers.items()) if not controller.is_put_away}
+
+    def _volume_users(self, volume: str) -> list[str]:
+        # What an ended task leaves is put away after its stack is said to be gone: its volumes are free by then.
+        tasks = [controller.task for controller in list(self.worker.controllers.values()) if not controller.is_over]
+        return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))

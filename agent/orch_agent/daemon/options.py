@@ -1,0 +1,143 @@
+"""The command-line options and environment variables of ``orchd``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_agent.host.systemd_scope import SCOPE_VARIABLE, ContainerScope
+from orch_agent.image_jobs.gc import WaterMarks
+from orch_agent.rootless import places
+from orch_model import privileges
+from orch_model.generic_resources import parse_offers
+from orch_proto import defaults
+from orch_proto.types_pb2 import GenericResource
+
+GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
+ALLOW_VARIABLE = "ORCHD_ALLOW"
+USERNS_VARIABLE = "ORCHD_USERNS"
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The command line's options."""
+
+    state_dir: Path
+    run_dir: Path
+    cgroup_parent: str
+    hostname: str
+    metrics_address: str
+    manager_metrics_address: str
+    advertise_address: str
+    listen_address: str
+    log_level: str
+    slirp_socket: Path | None = None
+    allow: tuple[str, ...] = ()
+    generic_resources: tuple[GenericResource, ...] = ()
+    image_gc: WaterMarks | None = None
+    scope: ContainerScope | None = None
+
+
+def _policy(word: str) -> str:
+    why = privileges.check_policy(word)
+    if why:
+        raise argparse.ArgumentTypeError(why)
+    return word
+
+
+def _water_marks(text: str) -> WaterMarks | None:
+    try:
+        return WaterMarks.read(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
+    """The policies of ``ORCHD_ALLOW``; --allow adds to them.
+
+    Raises:
+        SystemExit: a word is none.
+    """
+    words = environment.get(ALLOW_VARIABLE, "").split()
+    for word in words:
+        if why := privileges.check_policy(word):
+            sys.exit(f"orchd: {ALLOW_VARIABLE}: {why}")
+    return words
+
+
+def read_options(arguments: list[str]) -> Options:
+    """The options of a command line."""
+    parser = argparse.ArgumentParser(prog="orchd", description="The node daemon of orch.")
+    parser.add_argument(
+        "--state-dir", type=Path, default=None, help="what outlives a reboot (/var/lib/orch; ~/.local/share/orch)"
+    )
+    parser.add_argument(
+        "--run-dir", type=Path, default=None, help="sockets and records; a tmpfs (/run/orch; $XDG_RUNTIME_DIR/orch)"
+    )
+    scope = ContainerScope(unit) if (unit := os.environ.get(SCOPE_VARIABLE)) else None
+    parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
+    parser.add_argument("--cgroup-parent", help="cgroup below which containers are put")
+    parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
+    parser.add_argument("--metrics-address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
+    parser.add_argument("--manager-metrics-address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}")
+    parser.add_argument(
+        "--advertise-address", default="", metavar="HOST[:PORT]", help="where other nodes reach this one"
+    )
+    listen = f"0.0.0.0:{defaults.MANAGER_PORT}"
+    parser.add_argument(
+        "--listen-address", default=listen, metavar="HOST[:PORT]", help="where this node listens as a manager"
+    )
+    parser.add_argument(
+        "--allow",
+        action="append",
+        default=allowed_by_environment(os.environ),
+        type=_policy,
+        metavar="POLICY",
+        help=f"what containers may have beyond their walls: {privileges.POLICY_WORDS}; may be repeated; else what "
+        f"{ALLOW_VARIABLE} has, with spaces between",
+    )
+    parser.add_argument(
+        "--userns",
+        action="store_true",
+        help=f"give every task a user namespace by default; `userns: false` then needs {privileges.HOST_USERNS}; "
+        f"also set by {USERNS_VARIABLE}=true",
+    )
+    parser.add_argument(
+        "--generic-resource",
+        dest="generic_resources",
+        action="append",
+        default=os.environ.get(GENERIC_RESOURCES_VARIABLE, "").split(),
+        metavar="KIND=VALUE",
+        help="offer a resource that tasks can reserve: a count (licence=4) or a named item (gpu=GPU-45cb); may be "
+        f"repeated; adds to the space-separated list in {GENERIC_RESOURCES_VARIABLE}",
+    )
+    parser.add_argument(
+        "--image-gc",
+        type=_water_marks,
+        default=WaterMarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
+        metavar="HIGH,LOW",
+        help="remove images that nothing wants when their disk is fuller than HIGH per cent, until it is at LOW; or "
+        f"'off' (default {defaults.IMAGE_GC_HIGH_PERCENT},{defaults.IMAGE_GC_LOW_PERCENT})",
+    )
+    parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
+    # How the half outside of the namespaces tells the one inside that it is there.
+    parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
+    values = vars(parser.parse_args(arguments))
+    try:
+        values["generic_resources"] = parse_offers(values["generic_resources"])
+    except ValueError as error:
+        parser.error(str(error))
+    userns = os.environ.get(USERNS_VARIABLE) or "false"
+    if userns not in ("true", "false"):
+        parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
+    if values.pop("userns") or userns == "true":
+        values["allow"] = [*values["allow"], privileges.USERNS_DEFAULT]
+    as_root = os.geteuid() == 0
+    values["state_dir"] = values["state_dir"] or (Path("/var/lib/orch") if as_root else places.state_dir(os.environ))
+    values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else places.run_dir(os.environ))
+    return Options(**values)

@@ -1,0 +1,115 @@
+"""Takes a node out of service before its host shuts down or it leaves the cluster.
+
+1. The node closes its published ports to new connections, and announces that it stops. The leader removes the node's
+   tasks from load balancing and prepares their replacements.
+2. All tasks stop in parallel, each as its service asks: stop delay, ``pre_stop``, stop signal, grace period.
+3. The node reports how they ended and ends its session. The leader marks it down at once.
+
+No step depends on a leader: without one, the node stops its tasks by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import time
+from collections.abc import Callable
+
+from orch_agent.host.processes import STOP_WAIT_S
+from orch_agent.host.systemd_notify import notify
+from orch_agent.network.sync import NetworkSync
+from orch_agent.session.client import FAREWELL_WAIT_S, Session
+from orch_agent.task.controller import KILL_WAIT_S, LAST_GRACE_S
+from orch_agent.worker.reporter import StatusReporter
+from orch_agent.worker.worker import Worker
+from orch_model.support import logs
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+
+log = logs.get("node")
+_POLL_S = 0.02
+_LEADER_WAIT_S = defaults.SHUTDOWN_LEADER_WAIT_MS / 1000
+
+
+def is_host_shutting_down() -> bool:
+    """Returns whether systemd is stopping the whole host, rather than only orchd. Blocks briefly."""
+    command = ["systemctl", "is-system-running"]
+    try:
+        answer = subprocess.run(command, capture_output=True, check=False, timeout=defaults.SYSTEMD_CALL_MS / 1000)
+    except FileNotFoundError:
+        return False
+    except (OSError, subprocess.TimeoutExpired) as error:
+        log.warning("node.system_state_unknown", why=str(error))
+        return False
+    return answer.stdout.strip() == b"stopping"
+
+
+class NodeShutdown:
+    """Runs the steps that the module describes."""
+
+    def __init__(self, worker: Worker, session: Session, reporter: StatusReporter, network: NetworkSync) -> None:
+        self._worker = worker
+        self._session = session
+        self._reporter = reporter
+        self._network = network
+
+    async def run(self, reason: objects.NodeStopReason.ValueType, limit_s: float) -> list[str]:
+        """Stops all tasks and ends the session.
+
+        Args:
+            reason: what the leader is told.
+            limit_s: the longest wait for the tasks, in seconds, even if their grace periods are longer.
+
+        Returns:
+            a note for each task that did not stop in time.
+        """
+        log.info("node.stopping", reason=objects.NodeStopReason.Name(reason).rpartition("_")[2].lower())
+        # Requests that this node is forwarding to other nodes need its network for a moment longer.
+        forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.published() else 0)
+        self._network.close_ports()
+        self._session.announce_stop(reason)
+        await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_alone, _LEADER_WAIT_S)
+        limit_s = min(limit_s, self._longest_stop_s())
+        # A grace period may be longer than the unit's TimeoutStopSec.
+        notify(f"EXTEND_TIMEOUT_USEC={(limit_s + _LEADER_WAIT_S + FAREWELL_WAIT_S + STOP_WAIT_S) * 1e6:.0f}")
+        await _wait_until(self._stop_remaining, limit_s)
+        await _wait_until(lambda: self._is_reported() or self._worker.is_alone, _LEADER_WAIT_S)
+        await asyncio.sleep(max(0, forward_until - time.monotonic()))
+        is_reported = self._is_reported()
+        await self._session.say_farewell()
+        stuck = [task_id for task_id, each in self._worker.controllers.items() if not each.is_over]
+        log.info("node.stopped", leader_informed=is_reported, stuck_tasks=len(stuck))
+        return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck]
+
+    def _is_drain_ordered(self) -> bool:
+        return self._worker.has_adopted_tasks and all(
+            each.is_over or each.task.desired_state > types.TASK_STATE_RUNNING
+            for each in self._worker.controllers.values()
+        )
+
+    def _longest_stop_s(self) -> float:
+        plans = [each.prepared for each in self._worker.controllers.values() if each.prepared and not each.is_over]
+        return max((plan.stop_delay_s + plan.stop_grace_s for plan in plans), default=0) + LAST_GRACE_S + KILL_WAIT_S
+
+    def _stop_remaining(self) -> bool:
+        """Stops the tasks that no leader has stopped, including late arrivals. Returns whether all are cleaned up."""
+        controllers = self._worker.controllers.values()
+        for controller in controllers:
+            if controller.task.desired_state <= types.TASK_STATE_RUNNING:
+                task = objects.Task()
+                task.CopyFrom(controller.task)
+                task.desired_state = types.TASK_STATE_SHUTDOWN
+                controller.departure.let_go(at_once=False)
+                controller.update(task)
+        return all(controller.is_put_away for controller in controllers)
+
+    def _is_reported(self) -> bool:
+        return self._session.facts.connected and all(map(self._reporter.is_acknowledged, self._worker.controllers))
+
+
+async def _wait_until(condition: Callable[[], bool], limit_s: float) -> None:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + limit_s
+    while not condition() and loop.time() < deadline:  # noqa: ASYNC110 -- the conditions span many objects
+        await asyncio.sleep(_POLL_S)

@@ -1,0 +1,93 @@
+"""Replaces a network process or proxy that has outlived an upgrade. The keeper starts the successors."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import signal
+from pathlib import Path
+from typing import Final
+
+from orch_agent.host.processes import NETWORK_MODULE, PROXY_MODULE, STOP_WAIT_S
+from orch_model.support import logs
+from orch_network.client import NetworkClient
+from orch_network.errors import NetworkFailure
+from orch_network.limits import PROXY_FOLDER
+from orch_network.protocol import OP_VERSION
+from orch_network.version import PROXY_VERSION_FILE, installed_version
+from orch_runtime.kernel import descriptors
+
+log = logs.get("processes")
+_PROC: Final = Path("/proc")
+
+
+def replace_outdated_network_processes(root: Path) -> None:
+    """Stops the processes that do not state the installed version, and blocks until they have exited.
+
+    Args:
+        root: the folder of the network process.
+    """
+    installed, pids = installed_version(), network_process_ids(root)
+    # The proxy goes first: it must not see a port list written by a newer network process.
+    for module, version_of, number in (
+        (PROXY_MODULE, _proxy_version, signal.SIGUSR1),
+        (NETWORK_MODULE, _network_version, signal.SIGTERM),
+    ):
+        if module in pids:
+            with (
+                contextlib.suppress(ProcessLookupError),
+                os.fdopen(descriptors.pidfd_open(pids[module]), "rb", 0) as process,
+            ):
+                if (version := version_of(root)) != installed:
+                    log.info("process.outdated", name=module, pid=pids[module], version=version or "unknown")
+                    _stop(process.fileno(), number)
+
+
+def network_process_ids(root: Path) -> dict[str, int]:
+    """Returns the pids of a node's network process and proxy, by module name.
+
+    It reads /proc because older versions do not report their pid.
+    """
+    folders = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_FOLDER)}
+    own_root, found = (_PROC / "self/root").stat(), {}
+    for process in _PROC.glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+            for module, folder in folders.items():
+                if (
+                    words[2:4] == ["-m", module]
+                    and folder in words
+                    # Not a container or another user that imitates the command line.
+                    and os.path.samestat((process / "root").stat(), own_root)
+                    and process.stat().st_uid == os.geteuid()
+                    # Not a draining proxy, which leads its own session.
+                    and os.getsid(int(process.name)) != int(process.name)
+                ):
+                    found[module] = int(process.name)
+    return found
+
+
+def _network_version(root: Path) -> object:
+    try:
+        with NetworkClient(str(root / "network.sock")) as client:
+            return client.call(OP_VERSION)
+    except NetworkFailure:
+        return None
+
+
+def _proxy_version(root: Path) -> object:
+    try:
+        return json.loads((root / PROXY_FOLDER / PROXY_VERSION_FILE).read_bytes())
+    except (OSError, ValueError):
+        return None
+
+
+def _stop(pidfd: int, first: signal.Signals) -> None:
+    exited = select.poll()
+    exited.register(pidfd, select.POLLIN)
+    for number in (first, signal.SIGKILL):
+        descriptors.pidfd_send_signal(pidfd, number)
+        if exited.poll(STOP_WAIT_S * 1000):
+            return

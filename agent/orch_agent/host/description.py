@@ -1,0 +1,91 @@
+"""What the node says of itself: name, platform, resources, what its kernel can do."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Iterable
+from pathlib import Path
+
+from orch_agent.host.routes import host_routes
+from orch_model.compatibility import AGENT_PROTOCOL_VERSION
+from orch_model.network.features import WIREGUARD
+from orch_model.platforms import normal_architecture
+from orch_model.support import logs
+from orch_network.errors import KernelError
+from orch_network.host.features import node_features
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.version import VERSION
+
+log = logs.get("node")
+
+
+def memory_total_bytes(meminfo: str) -> int:
+    """Total memory from the text of /proc/meminfo."""
+    for line in meminfo.splitlines():
+        if line.startswith("MemTotal:"):
+            return int(line.split()[1]) * 1024
+    raise ValueError("/proc/meminfo has no MemTotal line")
+
+
+def cgroup_version() -> str:
+    """Returns "1", "2" or "hybrid": which hierarchy the kernel offers the controllers in."""
+    if Path("/sys/fs/cgroup/cgroup.controllers").exists():
+        return "2"
+    return "hybrid" if Path("/sys/fs/cgroup/unified/cgroup.controllers").exists() else "1"
+
+
+def _features(data_path_address: str) -> list[str]:
+    """What networks may need of the node; without root, behind a translator of addresses, it offers nothing."""
+    if not data_path_address:
+        return []
+    try:
+        return node_features()
+    except KernelError as error:
+        log.warning("node.no_features", why=str(error))
+        return []
+
+
+def describe_node(
+    hostname: str,
+    data_path_address: str,
+    policies: Iterable[str] = (),
+    data_path_key: bytes = b"",
+    generic_resources: Iterable[types.GenericResource] = (),
+    *,
+    problems: Iterable[str] = (),
+) -> objects.NodeDescription:
+    """The node's description as it is now.
+
+    Args:
+        hostname: its name.
+        data_path_address: where it takes traffic between tasks; empty: nowhere.
+        policies: what it allows (`orch_model.privileges`).
+        data_path_key: its public key for that traffic; empty when it cannot encrypt.
+        generic_resources: what it offers besides CPU and memory.
+        problems: why it cannot start tasks now.
+    """
+    features = _features(data_path_address)
+    return objects.NodeDescription(
+        hostname=hostname,
+        platform=types.Platform(os="linux", architecture=normal_architecture(platform.machine())),
+        resources=types.Resources(
+            nano_cpus=len(os.sched_getaffinity(0)) * 1_000_000_000,
+            memory_bytes=memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii")),
+            generic=generic_resources,
+        ),
+        engine=objects.EngineDescription(
+            version=VERSION,
+            protocol_version=AGENT_PROTOCOL_VERSION,
+            kernel=platform.release(),
+            cgroup_version=cgroup_version(),
+            storage_driver="overlay",
+        ),
+        data_path_address=data_path_address,
+        problems=problems,
+        policies=sorted(policies),
+        features=[*features, WIREGUARD] if data_path_key else features,
+        data_path_key=data_path_key,
+        routes=host_routes(),
+    )

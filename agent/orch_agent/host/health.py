@@ -1,0 +1,138 @@
+"""Detects why a node cannot start tasks. The problems go into its description, and the scheduler then avoids it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.packet_client import PacketLink
+from orch_model.support import logs
+from orch_network.protocol import OP_PING
+from orch_proto import defaults
+from orch_runtime.protocol import OP_VERSION
+
+log = logs.get("node")
+_INTERVAL_S = defaults.NODE_CHECK_INTERVAL_MS / 1000
+_STABLE_S = defaults.NODE_PROCESS_STABLE_MS / 1000
+#: Every task writes to these folders of the state directory. Each may be a file system of its own.
+_TASK_FOLDERS = ("", "snapshots", "logs")
+#: A small file system needs no more than this share of its size free.
+_MAX_RESERVE_SHARE = 0.02
+
+
+class ProcessHealth:
+    """Judges a helper process from periodic checks."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._crashes = 0
+        self._crashed_at_s = 0.0
+        # Checks are counted, not seconds, so that a pause of the agent itself does not count against the process.
+        self._silent_checks = 0
+
+    def observe(self, now_s: float, *, answered: bool, crashed: bool) -> str:
+        """Takes what happened since the previous check, and returns the problem, or an empty string."""
+        self._silent_checks = 0 if answered else self._silent_checks + 1
+        if crashed:
+            self._crashes += 1
+            self._crashed_at_s = now_s
+        elif answered and now_s - self._crashed_at_s >= _STABLE_S:
+            self._crashes = 0
+        if self._crashes >= defaults.NODE_PROCESS_CRASHES:
+            return f"{self._name} keeps crashing"
+        return f"{self._name} does not respond" if self._silent_checks >= defaults.NODE_PROCESS_SILENT_CHECKS else ""
+
+
+def storage_problem(usage: os.statvfs_result, reserve_bytes: int, *, recovering: bool) -> str:
+    """Returns why a file system cannot take new tasks, or an empty string.
+
+    Args:
+        usage: its present state.
+        reserve_bytes: how much must be free.
+        recovering: it had a problem at the previous check. It then needs twice the reserve, to avoid flapping.
+    """
+    factor = 2 if recovering else 1
+    if usage.f_flag & os.ST_RDONLY:
+        return "is read-only"
+    # A file system without a limit reports a total of zero, and passes.
+    if usage.f_bavail < factor * min(reserve_bytes / usage.f_frsize, usage.f_blocks * _MAX_RESERVE_SHARE):
+        return "is full"
+    if usage.f_favail < factor * min(defaults.NODE_FREE_INODES, usage.f_files * _MAX_RESERVE_SHARE):
+        return "is out of inodes"
+    return ""
+
+
+class NodeHealth:
+    """Watches the supervisor, the network process and the node's file systems.
+
+    Args:
+        runtime: the link to the supervisor.
+        network: the link to the network process.
+        state_dir: the node's state directory.
+        run_dir: its run directory.
+    """
+
+    def __init__(self, runtime: PacketLink, network: PacketLink, state_dir: Path, run_dir: Path) -> None:
+        self._processes = (("supervisor", runtime, OP_VERSION), ("network process", network, OP_PING))
+        self._reserves = {state_dir / name: defaults.NODE_FREE_STATE_BYTES for name in _TASK_FOLDERS}
+        self._reserves[run_dir] = defaults.NODE_FREE_RUN_BYTES
+        self._problems: dict[str | Path, str] = {}
+
+    @property
+    def problems(self) -> list[str]:
+        """Why the node cannot start tasks now; empty if it can."""
+        return sorted(filter(None, self._problems.values()))
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Checks until cancelled, and calls `on_change` whenever `problems` has changed."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_storage(on_change))
+            for name, link, operation in self._processes:
+                group.create_task(self._watch_process(name, link, operation, on_change))
+
+    async def _watch_process(self, name: str, link: PacketLink, operation: str, on_change: Callable[[], None]) -> None:
+        health = ProcessHealth(name)
+        while True:
+            answers, losses, began_s = link.answers, link.losses, time.monotonic()
+            # Any answer counts, not only the probe's: a busy process has a queue.
+            with suppress(LinkLost, LinkRefused):
+                await link.call(operation, timeout_s=_INTERVAL_S)
+            await asyncio.sleep(began_s + _INTERVAL_S - time.monotonic())
+            problem = health.observe(time.monotonic(), answered=link.answers > answers, crashed=link.losses > losses)
+            self._record(name, problem, on_change)
+
+    async def _watch_storage(self, on_change: Callable[[], None]) -> None:
+        while True:
+            for folder, problem in (await asyncio.to_thread(self._check_storage)).items():
+                self._record(folder, problem and f"{folder} {problem}", on_change)
+            await asyncio.sleep(_INTERVAL_S)
+
+    def _check_storage(self) -> dict[Path, str]:
+        found = dict.fromkeys(self._reserves, "")
+        for folder, reserve_bytes in self._reserves.items():
+            if found.get(folder.parent):
+                continue
+            recovering = bool(self._problems.get(folder))
+            try:
+                found[folder] = storage_problem(os.statvfs(folder), reserve_bytes, recovering=recovering)
+            except FileNotFoundError:
+                continue  # the first task creates it
+            except OSError as error:
+                found[folder] = f"is not accessible ({error.strerror})"
+        return found
+
+    def _record(self, subject: str | Path, problem: str, on_change: Callable[[], None]) -> None:
+        previous = self._problems.get(subject, "")
+        if problem == previous:
+            return
+        self._problems[subject] = problem
+        if problem:
+            log.error("node.unhealthy", problem=problem)
+        else:
+            log.info("node.problem_resolved", problem=previous)
+        on_change()

@@ -1,0 +1,57 @@
+"""Reads and watches the host's routes, which the node reports so that automatic subnets avoid them."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Final
+
+from orch_model.network.routes import summarize
+from orch_model.support import logs
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Subnet
+from orch_network.errors import KernelError
+from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
+
+log = logs.get("node")
+#: RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
+_ROUTE_GROUPS: Final = 0x40 | 0x400
+#: Routes change in bursts. This much time is collected into one report.
+_BURST_S: Final = 0.1
+#: The links to orch's own routers. Their IPv4 addresses are link-local, and so are never reported either.
+_UPLINKS: Final = Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)
+
+
+def host_routes() -> list[str]:
+    """Returns the summarized destinations of all routing tables of both families, including local addresses."""
+    try:
+        with closing(NetlinkSocket(NETLINK_ROUTE)) as link:
+            bodies = [body for family in (IPV4, IPV6) for body in link.dump(rt.list_routes(family))]
+    except KernelError as error:
+        log.warning("node.routes_unreadable", why=str(error))
+        return []
+    destinations = filter(None, map(rt.read_destination, bodies))
+    return summarize(ipaddress.ip_network(each, strict=False) for each in destinations if each[0] not in _UPLINKS)
+
+
+async def watch_routes(changed: Callable[[], None]) -> None:
+    """Calls ``changed`` whenever the result of `host_routes` changes, until cancelled."""
+    loop = asyncio.get_running_loop()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE) as events:
+        events.bind((0, _ROUTE_GROUPS))
+        known = host_routes()
+        while True:
+            # The content of an event does not matter, and an overflow (ENOBUFS) also means that something changed.
+            with suppress(OSError):
+                await loop.sock_recv(events, 1)
+            await asyncio.sleep(_BURST_S)
+            with suppress(OSError):
+                while events.recv(1):
+                    pass
+            if (current := host_routes()) != known:
+                known = current
+                changed()

@@ -1,0 +1,1 @@
+"""Runs pulls, pushes, builds and image garbage collection for the node."""

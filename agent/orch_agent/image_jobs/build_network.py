@@ -1,0 +1,102 @@
+"""The network of one build, made by the node's network process like that of a stack with a single task.
+
+It has outbound access and DNS. The node's loopback, other networks and the cloud metadata address are out of reach.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import tempfile
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from orch_agent.image_jobs import step_containers
+from orch_images.build_errors import BuildError
+from orch_network import limits
+from orch_network.client import NetworkClient
+from orch_network.errors import NetworkFailure
+from orch_network.kernel import syscalls
+from orch_network.protocol import Network, Task, TaskAddress
+
+_Result = TypeVar("_Result")
+#: From the benchmarking range (RFC 2544). All builds can use the same, because each router translates addresses.
+_SUBNET, _GATEWAY, _ADDRESS = "198.19.255.248/29", "198.19.255.249", "198.19.255.250"
+_RESOLV_CONF = Path("/etc/resolv.conf")
+_CLONE_NEWNS, _MS_REC, _MS_SLAVE = 0x20000, 0x4000, 0x80000
+
+
+class RoutedBuildNetwork:
+    """Implements `BuildNetwork`. It is created on first use, so cached builds do not pay for it.
+
+    Args:
+        socket: the control socket of the network process.
+        host_gateway: the address at which steps reach the node.
+    """
+
+    def __init__(self, socket: str, host_gateway: str) -> None:
+        self.host_gateway = host_gateway
+        self._socket = socket
+        self._id = step_containers.new_id()
+        self._lock = threading.Lock()
+        self._path = ""
+
+    def namespace(self) -> str:
+        """Returns the path of the network namespace.
+
+        Raises:
+            BuildError: the network cannot be created.
+        """
+        with self._lock:
+            if not self._path:
+                try:
+                    with NetworkClient(self._socket) as client:
+                        client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY))
+                        self._path = client.attach(Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id))
+                except NetworkFailure as error:
+                    raise BuildError(f"cannot create the build's network: {error}; run orch doctor") from error
+            return self._path
+
+    def resolv_conf(self) -> str:
+        """Returns the node's resolver settings with the name server of this network."""
+        lines = _RESOLV_CONF.read_text(errors="replace").splitlines() if _RESOLV_CONF.exists() else []
+        kept = (line for line in lines if line.startswith(("search", "domain", "options")))
+        return "\n".join((f"nameserver {limits.DNS_ADDRESS}", *kept, ""))
+
+    def call(self, function: Callable[[], _Result]) -> _Result:
+        """Calls a function in a new thread inside the network. Processes that it starts are inside too."""
+        pool = ThreadPoolExecutor(1, thread_name_prefix="build-network")
+        try:
+            with tempfile.NamedTemporaryFile("w", prefix="orch-resolv-") as file:
+                file.write(self.resolv_conf())
+                file.flush()
+                pool.submit(_enter, self.namespace(), file.name).result()
+            return pool.submit(function).result()
+        finally:
+            pool.shutdown(wait=False)
+
+    def close(self) -> None:
+        """Removes the network. If that fails or the build is killed, the agent's next full sync removes it."""
+        if self._path:
+            self._path = ""
+            with contextlib.suppress(NetworkFailure), NetworkClient(self._socket) as client:
+                client.detach(self._id)
+                client.network_remove(self._id)
+
+
+def _enter(namespace: str, resolv_conf: str) -> None:
+    """Moves this thread into the network, with its own resolv.conf: the node's name server may be on loopback."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    try:
+        with Path(namespace).open("rb") as file:
+            syscalls.enter_network(file.fileno())
+        if libc.unshare(_CLONE_NEWNS) or libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC | _MS_SLAVE), None):
+            raise BuildError(f"cannot create a mount namespace for the download: {os.strerror(ctypes.get_errno())}")
+        if _RESOLV_CONF.exists():
+            syscalls.bind_mount(resolv_conf, str(_RESOLV_CONF))
+    except NetworkFailure as error:
+        raise BuildError(f"cannot enter the build's network: {error}; run orch doctor") from error

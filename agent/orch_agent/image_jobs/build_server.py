@@ -1,0 +1,131 @@
+"""Where builds are asked for: a unix socket of this node, and relays from elsewhere.
+
+The socket stands beside the manager's and has the same owner and mode: who may use the one may use the other. A client
+of this host speaks to the process that builds without anybody in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import struct
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from socket import SO_PEERCRED, SOL_SOCKET
+from typing import TYPE_CHECKING
+
+import grpc
+
+from orch_agent.client_stream import Caller
+from orch_agent.image_jobs.pool import ImageWorkers
+from orch_model import privileges
+from orch_model.build.session import FailureFinder
+from orch_model.node_policy import Policy
+from orch_model.support import logs
+from orch_proto import defaults
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto import node_pb2 as calls
+from orch_rpc import servers
+
+if TYPE_CHECKING:
+    import socket as sockets
+
+log = logs.get("build")
+SOCKET_GROUP = "orch"
+_PEER = struct.Struct("3i")
+_Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
+
+
+class BuildServer:
+    """Hands builds to the process that does them.
+
+    Args:
+        workers: do the work.
+        images: folder of the image store.
+        runtime_socket: for the steps of a build.
+        network_socket: for the network of a build.
+        host_gateway: the address at which steps reach this node.
+        socket: where clients of this host ask.
+        logins_socket: where builds ask for the cluster's logins.
+        policy: returns the node's current policy.
+    """
+
+    def __init__(
+        self,
+        workers: ImageWorkers,
+        *,
+        images: Path,
+        runtime_socket: Path,
+        network_socket: Path,
+        host_gateway: str,
+        socket: Path,
+        logins_socket: Path,
+        policy: Callable[[], Policy],
+    ) -> None:
+        self._workers = workers
+        self._policy = policy
+        self._places = {
+            "images": str(images),
+            "runtime_socket": str(runtime_socket),
+            "network_socket": str(network_socket),
+            "host_gateway": host_gateway,
+            "logins_socket": str(logins_socket),
+        }
+        self._socket = socket
+
+    @property
+    def _order(self) -> dict[str, str]:
+        policy = self._policy()
+        return {
+            **self._places,
+            "allows_privileged": "yes" if policy.allows(privileges.PRIVILEGED) else "",
+            "allows_host_network": "yes" if policy.allows(privileges.HOST_NETWORK) else "",
+        }
+
+    async def run(self) -> None:
+        """Takes connections of this host until cancelled."""
+        with servers.unix_listener(self._socket, group=SOCKET_GROUP) as listener:
+            try:
+                while True:
+                    connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                    with connection:
+                        await self._hand_over(connection)
+            finally:
+                self._socket.unlink(missing_ok=True)
+
+    async def _hand_over(self, connection: sockets.socket) -> None:
+        _, uid, _ = _PEER.unpack(connection.getsockopt(SOL_SOCKET, SO_PEERCRED, _PEER.size))
+        log.info("build.asked", uid=uid)
+        connection.setblocking(True)  # noqa: FBT003 -- the library's
+        try:
+            await self._workers.hand_over(connection, self._order)
+        except OSError as error:
+            log.warning("build.refused", why=str(error))  # the client sees its connection end
+
+    async def serve(self, stream: _Stream, scope: Mapping[str, str]) -> None:
+        """Passes the bytes of a build's conversation between a relay and the process that builds."""
+        async with self._workers.worker({**self._order, **scope}) as worker:
+
+            async def pass_on() -> None:
+                while isinstance(message := await stream.read(), dispatcher.RelayDown):
+                    if message.input.WhichOneof("input") != "data":
+                        break
+                    worker.writer.write(message.input.data)
+                    await worker.writer.drain()
+                worker.writer.write_eof()  # the client has gone: the build ends
+
+            passing = asyncio.create_task(pass_on(), name="build-input")
+            try:
+                finder = FailureFinder()
+                while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
+                    finder.feed(data)
+                    await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(data=data)))
+                outcome = calls.RelayOutput(result=calls.RelayResult())
+                if finder.failure:  # the manager takes the audit record's outcome from this message
+                    outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]
+                await stream.write(dispatcher.RelayUp(output=outcome))
+                await Caller(stream).finish(passing)
+            finally:
+                passing.cancel()
+                with contextlib.suppress(asyncio.CancelledError, OSError):
+                    await passing

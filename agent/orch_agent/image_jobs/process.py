@@ -1,0 +1,241 @@
+"""Does the heavy work on images apart from the daemon: pull, push, load, save, import, build.
+
+A process that has everything imported waits for work and forks for each piece, which costs a few milliseconds where a
+new interpreter costs hundreds. It is single-threaded, and its standard input is a socket on which `ImageWorkers` hands
+over a connection for each work:
+
+- for a build the client's own, or one that a relay serves: the conversation is that of `orch_model.build.session`;
+- for the rest the daemon's: one line of JSON comes, and events go back as lines of JSON, ``{"progress": …}`` and
+  ``{"transfer": …}`` any number of times, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
+
+A work whose connection is closed by the other side ends itself, and removes what it made halfway.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from dataclasses import asdict
+from pathlib import Path
+from types import FrameType
+from typing import Any, NoReturn
+
+from orch_agent.image_jobs import build_session as build_service
+from orch_agent.image_jobs.build_network import RoutedBuildNetwork
+from orch_agent.image_jobs.registry_logins import read_wish
+from orch_images.build_errors import BuildError
+from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
+from orch_images.export import Saving
+from orch_images.model import ImageInfo
+from orch_images.registry.errors import NotInRegistry
+from orch_images.registry.meter import OnTransfer
+from orch_images.registry.pull import name_to_pull, pull
+from orch_images.registry.push import push
+from orch_images.store import ImageStore
+from orch_model.build import session as protocol
+from orch_model.build.session import Session, SessionBroken
+from orch_model.image_scope import ImageScope
+
+MAX_AT_ONCE = 64
+"""Works at once; more are refused."""
+END_WAIT_S = 5.0
+"""How long a work that is ended early may take to remove what it made halfway."""
+SILENCE_S = 300.0
+"""How long a client may stay silent while a build waits for its files."""
+ORDER_BYTES_MAX = 65536
+
+
+def stop(_number: int, _frame: FrameType | None) -> None:
+    """Takes SIGTERM: what was made halfway is removed on the way out."""
+    # What comes twice must not interrupt the removing.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    sys.exit(143)
+
+
+def end_now() -> None:
+    """End this process in good order, from any thread; with force when that takes too long."""
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(END_WAIT_S)
+    os._exit(137)
+
+
+def _is_refusal(error: BaseException | None) -> bool:
+    return error is not None and (isinstance(error, NotPermitted) or _is_refusal(error.__cause__))
+
+
+def _scope_of(request: dict[str, Any]) -> ImageScope:
+    return ImageScope(request.get("stack_prefix", ""), tuple(request.get("reserved_images", "").split()))
+
+
+def _code_of(error: Exception) -> str:
+    match error:
+        case _ if _is_refusal(error):
+            return "PERMISSION_DENIED"
+        case ImageNotFound() | NotInRegistry():
+            return "NOT_FOUND"
+        case InvalidReference():
+            return "INVALID_ARGUMENT"
+        case _:
+            return "FAILED_PRECONDITION"
+
+
+# ---- all but builds --------------------------------------------------------------------------------
+
+
+def work(connection: socket.socket) -> None:
+    """Do the work that is asked for on a connection, and tell what becomes of it."""
+    with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as answers:
+        writing = threading.Lock()  # layers are downloaded in threads
+
+        def say(**event: object) -> None:
+            with writing, contextlib.suppress(BrokenPipeError):  # who has gone is noticed below
+                answers.write(json.dumps(event) + "\n")
+                answers.flush()
+
+        line = lines.readline()
+        if not line:
+            return
+        threading.Thread(target=_end_with, args=(connection,), name="caller", daemon=True).start()
+        try:
+            images = _work(
+                json.loads(line), lambda text: say(progress=text), lambda transfer: say(transfer=asdict(transfer))
+            )
+            say(images=[image.id for image in images])
+        except (ImageError, BuildError, OSError) as error:
+            say(error=str(error), code=_code_of(error))
+
+
+def _end_with(connection: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        connection.recv(1)
+    end_now()
+
+
+def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[ImageInfo]:
+    store = ImageStore(Path(wish["root"]), scope=_scope_of(wish))
+    match wish["work"]:
+        case "pull":
+            return [
+                pull(
+                    store,
+                    name_to_pull(store, wish["reference"], read_wish(wish["login"])),
+                    progress,
+                    platform=wish.get("platform", ""),
+                    on_transfer=on_transfer,
+                    login=read_wish(wish["login"]),
+                )
+            ]
+        case "push":
+            return [push(store, wish["reference"], progress, on_transfer=on_transfer, login=read_wish(wish["login"]))]
+        case "save":
+            with Path(wish["archive"]).open("wb") as archive:
+                saving = Saving(store, archive.write, leave_out=wish["leave_out"], offline=wish["offline"])
+                return list(saving.save(wish["references"]))
+        case "accept":
+            return [store.accept(Path(wish["upload"]), wish["image_id"], wish["reference"], wish["tagged_at_unix_ms"])]
+        case "load":
+            return list(store.load(Path(wish["upload"])))
+        case "import":
+            return [
+                store.import_rootfs(
+                    Path(wish["upload"]), wish["reference"], changes=wish["changes"], platform=wish.get("platform", "")
+                )
+            ]
+        case other:
+            raise ImageError(f"this node does not know the work {other!r}; upgrade it")
+
+
+# ---- builds ----------------------------------------------------------------------------------------
+
+
+def build(connection: socket.socket, place: build_service.Place, *, is_crowded: bool = False) -> None:
+    """Build for the client at the other end."""
+    session = Session(connection)
+    session.wait_at_most(SILENCE_S)
+    try:
+        if is_crowded:
+            why = f"the node does {MAX_AT_ONCE} works on images already; try again when some have ended"
+            session.send_json(protocol.FAILURE, {"code": "RESOURCE_EXHAUSTED", "message": why})
+        else:
+            build_service.serve(session, place, end_now)
+    except SessionBroken:
+        return
+    except (ImageError, BuildError, OSError) as error:
+        with contextlib.suppress(SessionBroken):
+            session.send_json(protocol.FAILURE, {"code": _code_of(error), "message": str(error)})
+
+
+# ---- the process that waits ------------------------------------------------------------------------
+
+
+class _Children:
+    def __init__(self) -> None:
+        self.pids: set[int] = set()
+
+    def reap(self, _number: int, _frame: FrameType | None) -> None:
+        """Take note of those that have ended."""
+        with contextlib.suppress(ChildProcessError):
+            while (pid := os.waitpid(-1, os.WNOHANG)[0]) != 0:
+                self.pids.discard(pid)
+
+
+def main() -> None:
+    """Fork for each work that comes, until the daemon closes its end."""
+    control = socket.socket(fileno=os.dup(0))
+    with Path(os.devnull).open("rb") as null:
+        os.dup2(null.fileno(), 0)
+    children = _Children()
+    signal.signal(signal.SIGCHLD, children.reap)
+    gc.freeze()  # the children's collections leave the shared pages alone
+    while True:
+        order, descriptors, _, _ = socket.recv_fds(control, ORDER_BYTES_MAX, 1)
+        if not order:
+            return
+        for descriptor in descriptors:
+            is_crowded = len(children.pids) >= MAX_AT_ONCE
+            pid = os.fork()
+            if pid == 0:
+                control.close()
+                _child(json.loads(order), socket.socket(fileno=descriptor), is_crowded=is_crowded)
+            children.pids.add(pid)
+            os.close(descriptor)
+
+
+def _child(order: dict[str, str], connection: socket.socket, *, is_crowded: bool) -> NoReturn:
+    status = 1
+    try:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, stop)
+        if order:
+            place = build_service.Place(
+                Path(order["images"]),
+                Path(order["runtime_socket"]),
+                allows_privileged=order["allows_privileged"] == "yes",
+                logins_socket=Path(order["logins_socket"]),
+                allows_host_network=order["allows_host_network"] == "yes",
+                network=RoutedBuildNetwork(order["network_socket"], order["host_gateway"]),
+                scope=_scope_of(order),
+            )
+            build(connection, place, is_crowded=is_crowded)
+        else:
+            work(connection)
+        status = 0
+    except SystemExit:
+        status = 143
+    except BaseException:
+        sys.excepthook(*sys.exc_info())
+    finally:
+        sys.stderr.flush()
+        # The parent's clean-up at exit is not this process's.
+        os._exit(status)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""Images that tasks need and this node has not: each is pulled once, however many tasks wait for it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from orch_agent.errors import RelayFailed
+from orch_agent.image_jobs.pool import ImageWorkers, events_of, transfer_of
+from orch_agent.image_jobs.registry_logins import as_wish
+from orch_images.errors import ImageError
+from orch_model.support import logs
+from orch_proto import node_pb2 as calls
+
+log = logs.get("images")
+MAX_PULLS = 3
+"""Images pulled at once; each fetches up to three layers at a time."""
+PULL_TIMEOUT_S = 3600.0
+
+
+class PullFailed(ImageError):  # noqa: N818 -- it says it all
+    """Raised when an image could not be had; the message is the worker's."""
+
+
+class ImagePulls:
+    """Pulls for the tasks of this node.
+
+    Args:
+        workers: do it, each in a process of its own.
+        root: folder of the image store.
+    """
+
+    def __init__(self, workers: ImageWorkers, root: Path) -> None:
+        self._workers = workers
+        self._root = root
+        self._under_way: dict[tuple[str, str], asyncio.Task[None]] = {}
+        #: Progress of the downloads under way, by reference.
+        self.transfers: dict[str, calls.ImageTransfer] = {}
+        self._slots = asyncio.Semaphore(MAX_PULLS)
+
+    async def pull(self, reference: str, login: calls.RegistryLogin | None = None, platform: str = "") -> None:
+        """Return when the image is here. It goes on for others, and for next time, when the caller gives up.
+
+        With `login` the registry is shown that, else what this node has for it. `platform` selects the image
+        of an index; the default is the best one for this node.
+
+        Raises:
+            PullFailed: it could not be had.
+        """
+        pulling = self._under_way.get((reference, platform))
+        if pulling is None:
+            pulling = asyncio.get_running_loop().create_task(
+                self._pull(reference, login, platform), name=f"pull-{reference}"
+            )
+            self._under_way[reference, platform] = pulling
+            pulling.add_done_callback(lambda done: self._over(reference, platform, done))
+        await asyncio.shield(pulling)
+
+    def _over(self, reference: str, platform: str, done: asyncio.Task[None]) -> None:
+        self._under_way.pop((reference, platform), None)
+        self.transfers.pop(reference, None)
+        if not done.cancelled():
+            done.exception()  # every caller may have gone
+
+    async def _pull(self, reference: str, login: calls.RegistryLogin | None, platform: str) -> None:
+        wish: dict[str, object] = {
+            "work": "pull",
+            "reference": reference,
+            "platform": platform,
+            "root": str(self._root),
+            "login": as_wish(login),
+        }
+        started_s = asyncio.get_running_loop().time()
+        log.info("image.pulling", image=reference)
+        try:
+            async with self._slots, asyncio.timeout(PULL_TIMEOUT_S), self._workers.worker() as worker:
+                async for event in events_of(worker, wish):
+                    if "transfer" in event:
+                        self.transfers[reference] = transfer_of(event)
+                    if "error" in event:
+                        raise PullFailed(str(event["error"]))
+        except TimeoutError:
+            raise PullFailed(f"cannot pull {reference}: it took more than {PULL_TIMEOUT_S:g} s; try again") from None
+        except RelayFailed as error:
+            raise PullFailed(f"cannot pull {reference}: {error}") from error
+        took_s = asyncio.get_running_loop().time() - started_s
+        log.info("image.pulled", image=reference, seconds=round(took_s, 1))

@@ -1,0 +1,43 @@
+"""Logins for registries that the cluster gives this node: held in memory, passed to image workers on their input."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from orch_images.registry.credentials import Credentials, Login
+from orch_model.registries import registry_of
+from orch_proto import node_pb2 as calls
+from orch_proto import objects_pb2 as objects
+from orch_proto.registries import is_cluster_login
+
+
+def login_of(image: str, stack_id: str, secrets: Iterable[objects.Secret]) -> calls.RegistryLogin | None:
+    """The login for an image's registry among what is assigned: the stack's own before the cluster's."""
+    registry = registry_of(image)
+    fitting = [secret for secret in secrets if secret.spec.registry == registry and _serves(secret, stack_id)]
+    fitting.sort(key=lambda secret: (bool(secret.stack_id), secret.meta.version_index))
+    return calls.RegistryLogin.FromString(fitting[-1].spec.data) if fitting else None
+
+
+def _serves(secret: objects.Secret, stack_id: str) -> bool:
+    # Limited users can create secrets without a stack too, but not under the name of a cluster login.
+    return secret.stack_id == stack_id if secret.stack_id else is_cluster_login(secret.spec.annotations.name)
+
+
+def as_wish(login: calls.RegistryLogin | None) -> dict[str, str]:
+    """A login in the words of an image worker; empty for none."""
+    if login is None or not login.registry:
+        return {}
+    return {
+        "registry": login.registry,
+        "username": login.username,
+        "password": login.password,
+        "identity_token": login.identity_token,
+    }
+
+
+def read_wish(wish: Mapping[str, str]) -> Login | None:
+    """The login in an image worker's words."""
+    if not wish:
+        return None
+    return Login(wish["registry"], Credentials(wish["username"], wish["password"], wish["identity_token"]))

@@ -1,0 +1,1 @@
+"""Translates assignments into desired state for the network process."""

@@ -1,0 +1,77 @@
+"""Whether published ports are free on this node, or a program of its own has them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from orch_agent.packet_client import PacketLink
+from orch_model.network.published_ports import names_interface
+from orch_model.support import logs
+from orch_network import protocol
+from orch_network.errors import KernelError
+from orch_network.host.features import addresses_by_link
+from orch_proto import node_pb2 as calls
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+
+log = logs.get("network")
+NO_ADDRESS: Final = "192.0.2.0"
+"""No node has it (RFC 5737)."""
+#: As the network process calls them.
+PROTOCOLS = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp", types.PORT_PROTOCOL_SCTP: "sctp"}
+
+
+def addresses_at(host_ip: str) -> list[str]:
+    """The addresses of this node that a port is published at: of an interface those that it has now."""
+    if not names_interface(host_ip):
+        return [host_ip]
+    try:
+        return addresses_by_link().get(host_ip, [])
+    except KernelError as error:
+        log.warning("network.no_addresses", interface=host_ip, why=str(error))
+        return []
+
+
+async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> list[calls.PortTrial]:
+    """Tries ports out.
+
+    Args:
+        network: the link to the network process.
+        ports: with the numbers that they are to be published at.
+
+    Raises:
+        LinkLost, LinkRefused: it did not answer.
+    """
+    wanted = [(port, address) for port in ports for address in addresses_at(port.host_ip)[:1] or [NO_ADDRESS]]
+    if not wanted:
+        return []
+    keys = [
+        {"host_ip": address, "protocol": PROTOCOLS.get(port.protocol, "tcp"), "published": port.published_port}
+        for port, address in wanted
+    ]
+    answer = await network.call(protocol.OP_PORTS_TRY, {"ports": keys}, repeat=True)
+    return [
+        calls.PortTrial(port=port, holder=holder or "", lacks_address=holder is None)
+        for (port, _), holder in zip(wanted, answer["holders"], strict=True)
+    ]
+
+
+def describe(port: types.PortConfig) -> str:
+    """A published port as people write it: 8080/tcp."""
+    return f"{port.published_port}/{PROTOCOLS.get(port.protocol, 'tcp')}"
+
+
+def ports_in_host_mode(task: objects.Task) -> list[types.PortStatus]:
+    """The ports at which this node answers for a task alone."""
+    return [
+        types.PortStatus(
+            protocol=port.protocol,
+            target_port=port.target_port,
+            published_port=port.published_port,
+            host_ip=port.host_ip,
+            mode=port.mode,
+        )
+        for port in task.endpoint.ports
+        if port.mode == types.PUBLISH_MODE_HOST
+    ]

@@ -1,0 +1,411 @@
+"""Keeps the network process told of what is assigned: networks, services' names and addresses, published ports.
+
+Requests on a link are carried out in the order in which they are sent, so a network that is set before a task is
+attached exists by then. What changes often (a service's endpoints) is coalesced: while one patch of a service is on
+its way, only the newest state of it waits. After the link was lost, and with each COMPLETE assignment set, everything
+is told anew. The same happens periodically, and whenever requests may have been sent out of order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from orch_agent.assignments import Delta, Holdings
+from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.image_jobs import step_containers
+from orch_agent.network.desired_state import (
+    Here,
+    is_remote,
+    network_wanted,
+    published_ports,
+    services_on_networks,
+    spans_nodes,
+)
+from orch_agent.network.port_conflicts import addresses_at
+from orch_agent.packet_client import JsonObject, PacketLink
+from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.network.published_ports import names_interface
+from orch_model.support import logs
+from orch_network import limits, protocol
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+
+#: Shortest time between two tellings of services, in seconds: in a deploy every task that becomes healthy changes its
+#: service, and each telling names all endpoints of it. The first change of a quiet time is told at once.
+TELL_INTERVAL_S = 0.02
+_SETTLE_INTERVAL_S = 0.005
+LOOK_S = 5.0
+"""Between two looks at the addresses of interfaces that ports are published at."""
+log = logs.get("network")
+_PortKey = tuple[str, str, int]
+
+
+class NetworkSync:
+    """Tells the network process what is wanted.
+
+    Args:
+        link: the connection to it.
+        here: this node.
+        alive: gives the ids of the tasks that still need their network.
+        forwarded: somebody else takes connections on the host and passes them on: ports are published at every address
+            of the node, and which addresses of the host were meant is for `published`.
+    """
+
+    def __init__(
+        self, link: PacketLink, here: Here, alive: Callable[[], Collection[str]], *, forwarded: bool = False
+    ) -> None:
+        self._link = link
+        self._forwarded = forwarded
+        self._here = here
+        self._alive = alive
+        self._held = Holdings()
+        self._assigned = False
+        #: False under a leader of an older version, which does not send the cluster's subnets.
+        self._knows_subnets = False
+        self._ports_closed = False
+        self._all_dirty = False
+        #: Whether a request was refused since the complete state was last sent.
+        self._was_refused = False
+        self._dirty_services: set[str] = set()
+        self._told_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
+        self._told_keys: dict[str, bytes] | None = None
+        #: By service, the networks in which it was told of; it may have left some since.
+        self._told_on: dict[str, set[str]] = {}
+        self._wake = asyncio.Event()
+        #: Held while services are told: what is removed meanwhile may be told once more after that.
+        self._telling = asyncio.Lock()
+        #: The newest assignment set that the leader wants to hear of, and the one that it can be told of.
+        self._to_confirm = ""
+        self._confirmed = ""
+        self._has_confirmed = asyncio.Event()
+
+    async def connected(self) -> None:
+        """The network process is there (again): it is told everything, once it is known what that is.
+
+        A network process that was restarted goes on with the state it was told last; so there is no hurry, and an agent
+        that has not heard from the leader yet must not take away what tasks use.
+
+        Raises:
+            LinkLost: the link broke again; the caller comes back with the next connection.
+        """
+        if self._assigned:
+            async with self._telling:
+                self._all_dirty = True
+                # Tasks attach as soon as this returns, so networks that were assigned meanwhile must exist too.
+                while self._all_dirty:
+                    await self._tell_everything()
+
+    async def _tell_everything(self) -> None:
+        self._all_dirty = self._was_refused = False
+        self._dirty_services.clear()
+        held = self._held
+        self._told_keys = None
+        await self._tell_keys()
+        if self._knows_subnets:
+            await self._tell(protocol.OP_SUBNETS_SET, subnets=self._held.cluster_subnets)
+        wanted = {network.id: network for network in map(self._wanted, held.networks.values()) if network is not None}
+        for network in wanted.values():
+            await self._tell(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
+        by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in wanted}
+        self._told_on = {service.service_id: _networks_of(service) for service in held.services.values()}
+        for service in held.services.values():
+            for network_id, known in self._on_networks(service).items():
+                if network_id in by_network:
+                    by_network[network_id].append(protocol.to_json(known))
+        for network_id, services in by_network.items():
+            await self._tell_services(network_id, services)
+        # Ports before the removal of networks: while a port leads to a network, it cannot be removed.
+        self._told_ports = self._wanted_ports()
+        present = await self._tell(protocol.OP_STATUS)
+        # They are set as a whole: a network that was refused must not keep the ports of all others closed.
+        there = present.get("networks", wanted)
+        told = (port for ports in self._told_ports.values() for port in ports.values() if port.network_id in there)
+        await self._set_ports([protocol.to_json(self._as_told(port)) for port in told])
+        # Of an ended task the leader may have given the address to another one.
+        not_ended = {task_id for task_id, task in held.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE}
+        alive = {*self._alive(), *filter(step_containers.is_in_use, present.get("networks", ()))}
+        for task_id in set(present.get("tasks", ())) - alive - not_ended:
+            await self._tell(protocol.OP_DETACH, task_id=task_id)
+        # The temporary network of the doctor or of a build has the id of its task.
+        for network_id in set(present.get("networks", ())) - self._held.networks.keys() - {*alive, *self._alive()}:
+            await self._tell(protocol.OP_NETWORK_REMOVE, id=network_id)
+
+    async def _tell_keys(self) -> None:
+        """The keys of the nodes that encrypted networks lead to, before these are told of the ways there."""
+        wanted = {
+            each.data_path_address: each.key
+            for service in self._held.services.values()
+            for each in service.data_path_keys
+            if each.data_path_address != self._here.data_path_address
+        }
+        if self._here.key and wanted != self._told_keys:
+            self._told_keys = wanted
+            keys = [protocol.to_json(protocol.NodeKey(node, key.hex())) for node, key in sorted(wanted.items())]
+            await self._tell(protocol.OP_KEYS_SET, keys=keys)
+
+    async def _tell_services(self, network_id: str, services: list[JsonObject]) -> None:
+        """Replaces all services of a network: at once, or else one by one."""
+        if await self._try_at_once(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
+            return
+        ids = [service["id"] for service in services]
+        await self._tell(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
+        for service in services:
+            await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
+
+    async def _set_ports(self, ports: list[JsonObject]) -> None:
+        """Replaces all published ports: at once, or else one by one. Ports that stay are never closed in between."""
+        if await self._try_at_once(protocol.OP_PORTS_SET, ports=ports):
+            return
+        keys = [{name: port[name] for name in ("host_ip", "protocol", "published")} for port in ports]
+        await self._tell(protocol.OP_PORTS_KEEP, ports=keys)
+        for port in ports:
+            await self._tell(protocol.OP_PORT_PATCH, port=port)
+
+    async def _try_at_once(self, operation: str, **fields: object) -> bool:
+        """Sends a whole list. Returns False if it is too large for a packet, or if one of its items is refused."""
+        try:
+            await self._link.call_now(operation, fields)
+        except LinkRefused:
+            return False
+        return True
+
+    def _wanted(self, network: objects.Network) -> protocol.Network | None:
+        return network_wanted(network, self._here)
+
+    def _spanning(self) -> set[str]:
+        return {network.id for network in self._held.networks.values() if spans_nodes(network, self._here)}
+
+    def peers(self) -> set[str]:
+        """The data-path addresses of other nodes with tasks of services that this node knows."""
+        endpoints = (
+            endpoint
+            for service in self._held.services.values()
+            for on in service.networks
+            for endpoint in (*on.endpoints, *on.silent)
+        )
+        return {endpoint.data_path_address for endpoint in endpoints if is_remote(endpoint, self._here)}
+
+    def move(self, here: Here) -> None:
+        """The node's way to others has changed: networks are told anew, and running tasks follow."""
+        self._here = replace(here, silent=self._here.silent)
+        self._resend_everything()
+
+    def avoid(self, silent: frozenset[str]) -> None:
+        """Some nodes do not answer, or do again: services with tasks there are balanced anew."""
+        changed = silent ^ self._here.silent
+        self._here = replace(self._here, silent=silent)
+        self._dirty_services |= {
+            service_id
+            for service_id, service in self._held.services.items()
+            if any(endpoint.data_path_address in changed for on in service.networks for endpoint in on.endpoints)
+        }
+        self._wake.set()
+
+    def _on_networks(self, service: dispatcher.ServiceEndpoints) -> dict[str, protocol.Service]:
+        wired = {network.id for network in self._held.networks.values() if network.spec.driver in DIRECT_DRIVERS}
+        return services_on_networks(service, self._here, self._spanning(), wired)
+
+    def apply(self, held: Holdings, delta: Delta, *, confirm: str = "") -> list[asyncio.Task[JsonObject]]:
+        """Takes a change of assignments in; networks are set before this returns to the loop, so that tasks may attach.
+
+        Args:
+            held: everything that is assigned.
+            delta: what of it changed.
+            confirm: what `applied` is to return once the network is so; empty: nothing.
+
+        Returns:
+            the requests under way, to be awaited by their owner.
+        """
+        self._held = held
+        self._assigned = True
+        self._to_confirm = confirm or self._to_confirm
+        self._all_dirty |= delta.complete or (self._telling.locked() and bool(delta.services_removed))
+        # A service may arrive before its network, or before the subnet that was added for its tasks.
+        self._all_dirty |= self._was_refused and bool(delta.networks)
+        if delta.networks:
+            self._dirty_services.update(
+                key for key, each in held.services.items() if _networks_of(each) & delta.networks
+            )
+        requests = []
+        if delta.subnets_changed:
+            self._knows_subnets = True
+            requests.append(self._start(protocol.OP_SUBNETS_SET, {"subnets": held.cluster_subnets}))
+        for network_id in delta.networks:
+            network = self._wanted(held.networks[network_id])
+            if network is not None:
+                requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
+        self._dirty_services |= delta.services
+        for service_id, old in delta.services_removed.items():
+            self._dirty_services.discard(service_id)
+            requests.extend(self._start(*request) for request in self._port_requests(service_id))
+            requests.extend(
+                self._start(protocol.OP_SERVICE_REMOVE, {"network_id": network_id, "service_id": service_id})
+                for network_id in _networks_of(old) | self._told_on.pop(service_id, set())
+                if network_id in held.networks
+            )
+        for service_id, ports in list(self._told_ports.items()):
+            if any(port.network_id in delta.networks_removed for port in ports.values()):
+                requests.extend(self._start(*request) for request in self._port_requests(service_id))
+        # A network can go before the services that publish ports through it, and was kept then: now nothing needs it.
+        kept_for_ports = {on.network_id for old in delta.services_removed.values() for on in old.networks}
+        requests.extend(
+            self._start(protocol.OP_NETWORK_REMOVE, {"id": network_id})
+            for network_id in {*delta.networks_removed, *(kept_for_ports - held.networks.keys())}
+        )
+        self._wake.set()
+        return requests
+
+    async def run(self) -> None:
+        """Sends the newest state of services and ports whenever it has changed."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            confirm, self._to_confirm = self._to_confirm, ""
+            try:
+                async with self._telling:
+                    await self._flush()
+                if confirm:
+                    # Flows of UDP stay with a task that has left the balancers: it may be stopped when they do no more.
+                    await self._settle_flows()
+            except LinkLost:
+                continue  # everything is told anew when the link is back
+            if confirm:
+                self._confirmed = confirm
+                self._has_confirmed.set()
+            await asyncio.sleep(TELL_INTERVAL_S)
+
+    async def reconcile(self) -> None:
+        """Sends the complete state periodically, until cancelled.
+
+        The network process only compares the kernel with its own copy of the desired state. This repairs that copy,
+        and retries requests that were refused.
+        """
+        while True:
+            await asyncio.sleep(limits.RECONCILE_EVERY_S)
+            self._resend_everything()
+
+    def _resend_everything(self) -> None:
+        self._all_dirty = self._assigned
+        self._wake.set()
+
+    async def _settle_flows(self) -> None:
+        """Returns when nothing is sent to removed backends: the network process waits for their last answers."""
+        settled = False
+        while not settled:
+            settled = (await self._tell(protocol.OP_FLOWS_SETTLE)).get("settled") is not False
+            if not settled:
+                await asyncio.sleep(_SETTLE_INTERVAL_S)
+
+    async def applied(self) -> str:
+        """Waits until the network is as an assignment set says that is to be confirmed; returns the newest such one."""
+        await self._has_confirmed.wait()
+        self._has_confirmed.clear()
+        return self._confirmed
+
+    async def _flush(self) -> None:
+        if self._all_dirty:
+            await self._tell_everything()
+            return
+        await self._tell_keys()
+        dirty, self._dirty_services = self._dirty_services, set()
+        for service_id in dirty:
+            service = self._held.services.get(service_id)
+            if service is None:
+                continue
+            for network_id, known in self._on_networks(service).items():
+                if network_id in self._held.networks:
+                    await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known))
+            for operation, fields in self._port_requests(service_id):
+                await self._tell(operation, **fields)
+            left = self._told_on.get(service_id, set()) - _networks_of(service)
+            self._told_on[service_id] = _networks_of(service)
+            for network_id in left & self._held.networks.keys():
+                await self._tell(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
+
+    def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
+        """What brings the told ports of a service to the wanted ones; they count as told from now on."""
+        told = self._told_ports.pop(service_id, {})
+        wanted = self._ports_of(service_id)
+        # Several addresses of the host may be told as one port.
+        still = {self._as_told(port).key for port in wanted.values()}
+        requests: list[tuple[str, JsonObject]] = [
+            (
+                protocol.OP_PORT_REMOVE,
+                {"host_ip": self._as_told(port).host_ip, "protocol": port.protocol, "published": port.published},
+            )
+            for port in told.values()
+            if self._as_told(port).key not in still
+        ]
+        requests += [
+            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._as_told(port))})
+            for key, port in wanted.items()
+            if told.get(key) != port
+        ]
+        if wanted:
+            self._told_ports[service_id] = wanted
+        return requests
+
+    def _wanted_ports(self) -> dict[str, dict[_PortKey, protocol.PublishedPort]]:
+        wanted = {service_id: self._ports_of(service_id) for service_id in self._held.services}
+        return {service_id: ports for service_id, ports in wanted.items() if ports}
+
+    def _ports_of(self, service_id: str) -> dict[_PortKey, protocol.PublishedPort]:
+        """Ports of a service by key; none while this node does not have the network that they lead through."""
+        service = self._held.services.get(service_id)
+        if self._ports_closed or service is None or service.ingress_network_id not in self._held.networks:
+            return {}
+        ports = published_ports(service, self._here, self._spanning())
+        at_addresses = (replace(port, host_ip=each) for port in ports for each in addresses_at(port.host_ip))
+        return {port.key: port for port in at_addresses}
+
+    async def follow_interfaces(self) -> None:
+        """Tells ports at interfaces anew when addresses there have changed; until cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for service_id, service in self._held.services.items():
+                if any(names_interface(port.host_ip) for port in service.ports) and (
+                    self._ports_of(service_id) != self._told_ports.get(service_id, {})
+                ):
+                    self._dirty_services.add(service_id)
+                    self._wake.set()
+
+    def _as_told(self, port: protocol.PublishedPort) -> protocol.PublishedPort:
+        return replace(port, host_ip="") if self._forwarded else port
+
+    def close_ports(self) -> None:
+        """Refuses new connections at all published ports from now on. Established connections continue."""
+        self._ports_closed = True
+        self._dirty_services |= self._told_ports.keys()
+        self._wake.set()
+
+    def published(self) -> list[protocol.PublishedPort]:
+        """The ports that the network process was told to answer at, with the host's addresses that were asked for."""
+        return [port for ports in self._told_ports.values() for port in ports.values()]
+
+    def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
+        return asyncio.get_running_loop().create_task(self._send_at_once(operation, fields))
+
+    async def _send_at_once(self, operation: str, fields: JsonObject) -> JsonObject:
+        """Sends a request now or never. One that waited for the link would undo the newer state sent on connecting."""
+        if not self._link.connected:
+            self._resend_everything()
+            return {}
+        if self._telling.locked():
+            self._resend_everything()  # Newer state may have overtaken this request.
+        return await self._link.call(operation, fields)
+
+    async def _tell(self, operation: str, **fields: object) -> JsonObject:
+        """Says one thing; what is refused is logged and does not keep the rest from being said."""
+        try:
+            return await self._link.call_now(operation, fields)
+        except LinkRefused as error:
+            self._was_refused = True
+            log.warning("network.refused", operation=operation, why=str(error))
+            return {}
+
+
+def _networks_of(service: dispatcher.ServiceEndpoints) -> set[str]:
+    return {on.network_id for on in service.networks}

@@ -1,0 +1,1 @@
+"""Metrics, container statistics, container logs and disk usage."""

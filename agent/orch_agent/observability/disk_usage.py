@@ -1,0 +1,86 @@
+"""What takes up this node's disk: images, containers' own layers, volumes, the build cache, unfinished downloads."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+from orch_agent.volumes.store import VolumeStore
+from orch_images import files
+from orch_images.build.build_cache import BuildCache
+from orch_images.layers.snapshots import Snapshots
+from orch_images.store import ImageStore
+from orch_proto import node_pb2 as calls
+
+_BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own (stat(2))
+
+
+def disk_usage(
+    images: ImageStore,
+    snapshots: Snapshots,
+    volumes: VolumeStore,
+    *,
+    images_in_use: Collection[str],
+    volumes_in_use: Collection[str],
+    running: Collection[str],
+) -> list[calls.DiskUsage]:
+    """Measure; blocking, as it walks through the folders of volumes and containers.
+
+    Args:
+        images: the node's images; a layer that several share counts once.
+        snapshots: what containers wrote.
+        volumes: named volumes.
+        images_in_use: ids of the images that tasks run.
+        volumes_in_use: names of the volumes that tasks mount.
+        running: ids of the tasks that are alive.
+    """
+    stored = images.list()
+    by_image = {image.id: image.chain_ids for image in stored}
+    needed = {chain for image_id in images_in_use for chain in by_image.get(image_id, ())}
+    of_images = {chain for chains in by_image.values() for chain in chains}
+    sizes = {chain: layer.size_bytes for chain in of_images if (layer := images.layers.get(chain))}
+    containers = {folder.name: files.tree_bytes(folder) for folder in snapshots.folders()}
+    of_volumes = {volume.name: files.tree_bytes(Path(volume.path)) for volume in volumes.list()}
+    parts = [_file_bytes(path) for path in _entries(images.root / "downloads")]
+    cache = BuildCache(images).usage()
+    image_bytes = sum(sizes.values())
+    return [
+        calls.DiskUsage(
+            kind="Images",
+            total=len(stored),
+            active=len(by_image.keys() & set(images_in_use)),
+            size_bytes=image_bytes,
+            reclaimable_bytes=image_bytes - sum(sizes.get(chain, 0) for chain in needed),
+        ),
+        _of("Containers", containers, running),
+        _of("Local Volumes", of_volumes, volumes_in_use),
+        calls.DiskUsage(
+            kind="Build Cache",
+            total=cache.total,
+            active=cache.active,
+            size_bytes=cache.size_bytes,
+            reclaimable_bytes=cache.size_bytes - cache.active_bytes,
+        ),
+        calls.DiskUsage(kind="Downloads", total=len(parts), size_bytes=sum(parts), reclaimable_bytes=sum(parts)),
+    ]
+
+
+def _of(kind: str, sizes: dict[str, int], active: Collection[str]) -> calls.DiskUsage:
+    return calls.DiskUsage(
+        kind=kind,
+        total=len(sizes),
+        active=len(sizes.keys() & set(active)),
+        size_bytes=sum(sizes.values()),
+        reclaimable_bytes=sum(size for name, size in sizes.items() if name not in active),
+    )
+
+
+def _entries(folder: Path) -> Iterable[Path]:
+    return folder.iterdir() if folder.exists() else ()
+
+
+def _file_bytes(path: Path) -> int:
+    try:
+        return path.stat().st_blocks * _BLOCK_BYTES
+    except FileNotFoundError:
+        return 0

@@ -1,0 +1,265 @@
+"""Reads the logs that the runtime wrote: Docker's json-file records, over rotated files, and on as they grow."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import chain, islice
+from pathlib import Path
+from typing import BinaryIO
+
+from orch_model.support.damage import report_damage
+from orch_proto import defaults
+from orch_proto import node_pb2 as node_calls
+
+FOLLOW_INTERVAL_S = 0.1
+CHUNK_LINES = 500
+READ_BYTES = 1 << 20
+#: Counted for each record of a tail, so that empty lines are limited too. About what it takes in the file.
+_RECORD_OVERHEAD_BYTES = 64
+_TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """One line of a container's output. Without a final newline, the stream's next record continues it."""
+
+    timestamp_unix_ns: int
+    stream: str
+    line: bytes
+
+
+def parse_record(raw: bytes) -> Record | None:
+    """Reads one line of a log file; None for a line that is not whole (the writer was cut off)."""
+    try:
+        fields = json.loads(raw)
+        text = fields["log"]
+        stream = fields["stream"]
+        time = fields["time"]
+    except (ValueError, KeyError, TypeError):
+        return None
+    match = _TIME.match(time) if isinstance(time, str) else None
+    if match is None or not isinstance(text, str) or not isinstance(stream, str):
+        return None
+    try:
+        seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
+        line = text.encode("utf-8", "surrogateescape")
+    except ValueError:
+        return None
+    nanoseconds = int((match[2] or "0").ljust(9, "0"))
+    return Record(seconds * 1_000_000_000 + nanoseconds, stream, line)
+
+
+def log_files(path: Path) -> list[Path]:
+    """The files of a log, oldest first: ``log.2``, ``log.1``, ``log``."""
+    rotated = []
+    number = 1
+    while (older := path.with_name(f"{path.name}.{number}")).exists():
+        rotated.append(older)
+        number += 1
+    return [*reversed(rotated), path]
+
+
+class LogReader:
+    """Reads a log once from its beginning: over its rotated files, and on as it grows.
+
+    It keeps the file open that it reads. One that falls behind, as its caller does not take what it reads, goes on
+    where it was, whatever its file is called by now; what was removed meanwhile is lost to it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._handle: BinaryIO | None = None
+        self._rest = b""
+        self._bytes_read = 0
+
+    def read_existing(self) -> Iterator[Record]:
+        """The records that the log holds now. Ends even if the container writes faster than the caller reads."""
+        end = self._bytes_read
+        for file in log_files(self._path):
+            with suppress(FileNotFoundError):
+                end += file.stat().st_size
+        while self._bytes_read <= end and (records := self.read()) is not None:
+            yield from records
+
+    def close(self) -> None:
+        """Lets go of the file."""
+        if self._handle is not None:
+            self._handle.close()
+            self._handle = None
+
+    def read(self) -> list[Record] | None:
+        """The next records, of about a megabyte at most; None when there are no more for now."""
+        while True:
+            data = self._read_on()
+            if not data:
+                newer = self._newer()
+                if newer is None:
+                    self._begin_again_if_emptied()
+                    return None
+                # Nothing is written to a file any more that has a newer one: what is there now is its end.
+                data = self._read_on()
+                if data:
+                    newer.close()
+                else:
+                    self.close()
+                    self._handle, self._rest = newer, b""
+                    continue
+            self._bytes_read += len(data)
+            lines = (self._rest + data).split(b"\n")
+            self._rest = lines.pop()
+            records = [record for record in map(parse_record, lines) if record is not None]
+            if len(records) < len(lines):
+                report_damage(self._path, "unreadable log lines are skipped")
+            return records
+
+    def _read_on(self) -> bytes:
+        return self._handle.read(READ_BYTES) if self._handle is not None else b""
+
+    def _newer(self) -> BinaryIO | None:
+        """The file that follows the one that is read, opened; the oldest one if that is gone."""
+        own = _identity(os.fstat(self._handle.fileno())) if self._handle is not None else None
+        files = {}
+        for file in log_files(self._path):
+            with suppress(FileNotFoundError):  # there is none yet, or it is being renamed
+                files[_identity(file.stat())] = file
+        identities = list(files)
+        position = identities.index(own) + 1 if own in files else 0
+        if position == len(identities):
+            return None
+        try:
+            found = files[identities[position]].open("rb")
+        except FileNotFoundError:
+            return None  # the next look tells what it is called now
+        if _identity(os.fstat(found.fileno())) != identities[position]:
+            found.close()
+            return None
+        return found
+
+    def _begin_again_if_emptied(self) -> None:
+        """A log that is kept in one file is emptied when it is full."""
+        if self._handle is not None and os.fstat(self._handle.fileno()).st_size < self._handle.tell():
+            self._handle.seek(0)
+            self._rest = b""
+
+
+def _identity(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino
+
+
+class LineJoiner:
+    """Joins the records into which the runtime split a long line. A line has the time of its first record.
+
+    A line above `LOG_BATCH_BYTES` stays in several records, so that each fits into a message.
+    """
+
+    def __init__(self) -> None:
+        self._unfinished: dict[str, Record] = {}
+
+    def join(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yields the lines that these records complete, and keeps the rest for the next call."""
+        for record in records:
+            start = self._unfinished.pop(record.stream, None)
+            joined = replace(start, line=start.line + record.line) if start else record
+            if joined.line.endswith(b"\n") or len(joined.line) >= defaults.LOG_BATCH_BYTES:
+                yield joined
+            else:
+                self._unfinished[record.stream] = joined
+
+    def flush(self) -> Iterator[Record]:
+        """Yields the unfinished lines as they are."""
+        unfinished, self._unfinished = self._unfinished, {}
+        yield from unfinished.values()
+
+
+def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[Record]:
+    """The lines that the options ask for, of what is in the files now."""
+    joiner = LineJoiner()
+    lines = chain(joiner.join(reader.read_existing()), joiner.flush())
+    wanted = (record for record in lines if _wanted(record, options))
+    yield from wanted if options.tail_lines < 0 else _last_lines(wanted, options.tail_lines)
+
+
+def _last_lines(records: Iterable[Record], count: int) -> Iterator[Record]:
+    """The records of the last ``count`` lines, up to `LOG_TAIL_BYTES`; a line in several records counts once."""
+    kept: deque[tuple[int, Record]] = deque()  # with the number of the line
+    unfinished: dict[str, int] = {}
+    lines = size_bytes = last_omitted = 0
+    for record in records:
+        if not (number := unfinished.pop(record.stream, 0)):
+            number = lines = lines + 1
+        if not record.line.endswith(b"\n"):
+            unfinished[record.stream] = number
+        kept.append((number, record))
+        size_bytes += len(record.line) + _RECORD_OVERHEAD_BYTES
+        while kept and (kept[0][0] <= lines - count or size_bytes > defaults.LOG_TAIL_BYTES):
+            number, oldest = kept.popleft()
+            size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
+            last_omitted = max(last_omitted, number)
+    if kept and last_omitted > max(0, lines - count):
+        note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
+        yield Record(kept[0][1].timestamp_unix_ns, "orch", note)
+    yield from (record for number, record in sorted(kept, key=lambda pair: pair[0]) if number > lines - count)
+
+
+def _next_chunk(records: Iterator[Record]) -> list[Record]:
+    chunk, size_bytes = [], 0
+    for record in islice(records, CHUNK_LINES):
+        chunk.append(record)
+        size_bytes += len(record.line)
+        if size_bytes >= defaults.LOG_BATCH_BYTES:
+            break
+    return chunk
+
+
+def _wanted(record: Record, options: node_calls.LogsOptions) -> bool:
+    if options.since_unix_ms and record.timestamp_unix_ns < options.since_unix_ms * 1_000_000:
+        return False
+    if options.until_unix_ms and record.timestamp_unix_ns >= options.until_unix_ms * 1_000_000:
+        return False
+    if not options.stdout and not options.stderr:
+        return True  # neither named means both
+    return (options.stdout and record.stream == "stdout") or (options.stderr and record.stream == "stderr")
+
+
+async def stream_records(
+    path: Path, options: node_calls.LogsOptions, is_over: asyncio.Event | None
+) -> AsyncIterator[list[Record]]:
+    """Gives the wanted records in chunks; with ``follow`` also those to come, until ``is_over`` is set and all is read.
+
+    Args:
+        path: the log's newest file.
+        options: which records.
+        is_over: set when the container writes no more; None when it has ended already.
+    """
+    reader = LogReader(path)
+    try:
+        existing = wanted_records(reader, options)
+        while chunk := await asyncio.to_thread(_next_chunk, existing):
+            yield chunk
+        joiner = LineJoiner()
+        while options.follow and is_over is not None:
+            over, is_idle = is_over.is_set(), True
+            while (fresh := reader.read()) is not None:
+                is_idle = False
+                if wanted := [record for record in joiner.join(fresh) if _wanted(record, options)]:
+                    yield wanted
+                await asyncio.sleep(0)
+            if (over or is_idle) and (wanted := [record for record in joiner.flush() if _wanted(record, options)]):
+                yield wanted
+            if over:
+                return
+            try:
+                async with asyncio.timeout(FOLLOW_INTERVAL_S):
+                    await is_over.wait()
+            except TimeoutError:
+                continue
+    finally:
+        reader.close()

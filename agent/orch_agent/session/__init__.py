@@ -1,0 +1,1 @@
+"""The connection to the leader, and the calls that arrive over it."""

@@ -1,0 +1,188 @@
+"""Answers the small questions that a manager asks on the session stream."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+
+from orch_agent.doctor.examination import NetworkDoctor
+from orch_agent.errors import AgentError
+from orch_agent.image_jobs.registry_logins import as_wish, read_wish
+from orch_agent.network.port_conflicts import try_ports
+from orch_agent.observability.disk_usage import disk_usage
+from orch_agent.observability.stats import StatsReader
+from orch_agent.packet_client import PacketLink
+from orch_agent.volumes.store import InvalidVolumeName, VolumeError, VolumeNotFound, VolumeStore
+from orch_images.errors import ImageError, ImageInUse, ImageNotFound, InvalidReference
+from orch_images.layers.snapshots import Snapshots
+from orch_images.model import ImageInfo, write_config
+from orch_images.registry.errors import NotInRegistry
+from orch_images.registry.pull import resolve
+from orch_images.store import ImageStore
+from orch_model.support import logs
+from orch_model.templates.placeholders import NodeFacts
+from orch_proto import node_pb2 as calls
+from orch_proto import types_pb2 as types
+
+log = logs.get("calls")
+
+
+def unix_ms(rfc3339: str) -> int:
+    """Unix milliseconds of an RFC 3339 time; 0 when there is none."""
+    try:
+        return int(datetime.fromisoformat(rfc3339).timestamp() * 1000)
+    except ValueError:
+        return 0
+
+
+def image_summary(image: ImageInfo, node: NodeFacts, unique_bytes: int = 0) -> calls.ImageSummary:
+    """An image as the control API shows it. Where it came by an index, that stands before its own manifest's digest."""
+    by_manifest = f"@{image.manifest_digest}"
+    return calls.ImageSummary(
+        id=image.id,
+        references=sorted(image.references, key=lambda name: name.endswith(by_manifest)),
+        created_at_unix_ms=unix_ms(image.created),
+        size_bytes=image.size_bytes,
+        unique_bytes=unique_bytes,
+        platform=types.Platform(
+            os=image.config.os, architecture=image.config.architecture, variant=image.config.variant
+        ),
+        node_id=node.id,
+        node_hostname=node.hostname,
+        labels=dict(image.config.labels),
+    )
+
+
+def call_error(error: Exception) -> calls.CallError:
+    """An exception as it travels in an answer."""
+    match error:
+        case ImageNotFound() | NotInRegistry() | VolumeNotFound():
+            code = "NOT_FOUND"
+        case InvalidReference() | InvalidVolumeName():
+            code = "INVALID_ARGUMENT"
+        case ImageInUse() | VolumeError():
+            code = "FAILED_PRECONDITION"
+        case ImageError() | AgentError():
+            code = "FAILED_PRECONDITION"
+        case _:
+            code = "INTERNAL"
+    return calls.CallError(code=code, message=str(error))
+
+
+class NodeCalls:
+    """Serves calls from the node's stores; each in a thread, since stores read disks."""
+
+    def __init__(
+        self,
+        *,
+        node: NodeFacts,
+        images: ImageStore,
+        volumes: VolumeStore,
+        stats: StatsReader,
+        images_in_use: Callable[[], set[str]],
+        volume_users: Callable[[str], Sequence[str]],
+        snapshots: Snapshots,
+        tasks: Callable[[], set[str]],
+        doctor: NetworkDoctor,
+        network: PacketLink,
+        transfers: Callable[[], Mapping[str, calls.ImageTransfer]],
+    ) -> None:
+        self._network = network
+        self._transfers = transfers
+        self._doctor = doctor
+        self._node = node
+        self._images = images
+        self._volumes = volumes
+        self._stats = stats
+        self._images_in_use = images_in_use
+        self._volume_users = volume_users
+        self._snapshots = snapshots
+        self._tasks = tasks
+
+    async def answer(self, call: calls.NodeCall) -> calls.NodeCallResult:
+        """The answer to a call, or the error in its place."""
+        try:
+            if call.WhichOneof("call") == "task_stats":
+                stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
+                return calls.NodeCallResult(call_id=call.call_id, task_stats=calls.TaskStatsResult(stats=stats))
+            if call.WhichOneof("call") == "network_examine":
+                examined = await self._doctor.examine(call.network_examine)
+                return calls.NodeCallResult(call_id=call.call_id, network_examine=examined)
+            if call.WhichOneof("call") == "image_transfers":
+                transfers = calls.ImageTransfersResult(transfers=self._transfers())
+                return calls.NodeCallResult(call_id=call.call_id, image_transfers=transfers)
+            if call.WhichOneof("call") == "ports_try":
+                trials = await try_ports(self._network, call.ports_try.ports)
+                return calls.NodeCallResult(call_id=call.call_id, ports_try=calls.PortsTryResult(trials=trials))
+            return await asyncio.to_thread(self._answer, call)
+        except Exception as error:
+            failure = call_error(error)
+            if failure.code == "INTERNAL":
+                log.exception("call.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- ours, not logging
+            return calls.NodeCallResult(call_id=call.call_id, error=failure)
+
+    def _answer(self, call: calls.NodeCall) -> calls.NodeCallResult:
+        result = calls.NodeCallResult(call_id=call.call_id)
+        match call.WhichOneof("call"):
+            case "disk_usage":
+                usages = disk_usage(
+                    self._images,
+                    self._snapshots,
+                    self._volumes,
+                    images_in_use=self._images_in_use(),
+                    volumes_in_use={each.name for each in self._volumes.list() if self._volume_users(each.name)},
+                    running=self._tasks(),
+                )
+                result.disk_usage.usages.extend(usages)
+            case "image_list":
+                usage = self._images.disk_usage()
+                result.image_list.images.extend(
+                    image_summary(image, self._node, usage[image.id].unique_bytes if image.id in usage else 0)
+                    for image in self._images.list()
+                )
+                result.image_list.SetInParent()
+            case "image_inspect":
+                image = self._images.resolve(call.image_inspect.reference)
+                result.image_inspect.image.CopyFrom(image_summary(image, self._node))
+                tagged_at_unix_ms = self._images.tagged_at_unix_ms(call.image_inspect.reference)
+                result.image_inspect.image.tagged_at_unix_ms = tagged_at_unix_ms
+                result.image_inspect.chain_ids.extend(image.chain_ids)
+                result.image_inspect.config_json = write_config(self._images.document(image))
+                layers = [self._images.layers.get(chain_id) for chain_id in image.chain_ids]
+                result.image_inspect.layer_bytes.extend(layer.size_bytes if layer else 0 for layer in layers)
+            case "image_resolve":
+                login = read_wish(as_wish(call.image_resolve.login))
+                result.image_resolve.pinned_reference = resolve(call.image_resolve.reference, login=login)
+            case "image_remove":
+                removal = self._images.remove(
+                    call.image_remove.reference, in_use=self._images_in_use(), force=call.image_remove.force
+                )
+                result.image_remove.untagged.extend(removal.untagged)
+                result.image_remove.deleted.extend([removal.deleted_id] if removal.deleted_id else [])
+                result.image_remove.SetInParent()
+            case "image_tag":
+                self._images.tag(call.image_tag.source, call.image_tag.target)
+                result.image_tag.SetInParent()
+            case "volume_list":
+                result.volume_list.volumes.extend(
+                    calls.LocalVolume(
+                        name=volume.name,
+                        driver="local",
+                        labels=dict(volume.labels),
+                        created_at_unix_ms=unix_ms(volume.created),
+                        mountpoint=volume.path,
+                        damage=volume.damage,
+                        node_id=self._node.id,
+                        node_hostname=self._node.hostname,
+                        used_by=self._volume_users(volume.name),
+                    )
+                    for volume in self._volumes.list()
+                )
+                result.volume_list.SetInParent()
+            case "volume_remove":
+                self._volumes.remove(call.volume_remove.name, users=self._volume_users)
+                result.volume_remove.SetInParent()
+            case kind:
+                raise AgentError(f"this node does not know the call {kind}; upgrade it")
+        return result

@@ -1,0 +1,336 @@
+"""Serves the long calls, each on a stream that the agent opens when told to: logs; images pulled, loaded, built.
+
+Calls about one running container are served by `orch_agent.containers`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import grpc
+
+from orch_agent.client_stream import LAST_WORD_WAIT_S, Caller
+from orch_agent.containers.service import KINDS, ContainerCalls
+from orch_agent.errors import RelayFailed
+from orch_agent.image_jobs.build_server import BuildServer
+from orch_agent.image_jobs.gc import ImageCollection
+from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, pieces
+from orch_agent.image_jobs.pool import ImageWorkers, events_of, transfer_of
+from orch_agent.image_jobs.registry_logins import as_wish, read_wish
+from orch_agent.observability import logs as container_logs
+from orch_agent.observability.log_order import in_order
+from orch_agent.session.calls import call_error, image_summary
+from orch_agent.task.controller import TaskController
+from orch_agent.task.preparation import Preparation
+from orch_images.registry.pull import check_login
+from orch_images.store import ImageStore
+from orch_model.support import logs
+from orch_model.templates.placeholders import NodeFacts
+from orch_proto import defaults, dispatcher_pb2_grpc
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto import node_pb2 as calls
+from orch_rpc.log_batches import log_batches
+
+log = logs.get("relay")
+FIRST_CALL_WAIT_S = 10.0
+MAX_UPLOAD_BYTES = 64 << 30
+LOG_QUEUE_CHUNKS = 16
+PRUNE_TELL_S = 2.0
+"""How often a removal of images says how far it is."""
+_Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
+
+
+class RelayServer:
+    """Serves relay streams.
+
+    Args:
+        node: this node.
+        images: the node's images.
+        preparation: knows where logs are.
+        controllers: gives the node's tasks.
+        scratch: folder for uploads.
+        runtime_socket: for calls about containers.
+        workers: do the heavy work on images.
+        builds: serves builds.
+        peers: fetches images from other nodes.
+        collection: removes images that nothing wants.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: NodeFacts,
+        images: ImageStore,
+        preparation: Preparation,
+        controllers: Callable[[], dict[str, TaskController]],
+        scratch: Path,
+        runtime_socket: Path,
+        workers: ImageWorkers,
+        builds: BuildServer,
+        peers: ImagePeers,
+        collection: ImageCollection,
+    ) -> None:
+        self._node = node
+        self._images = images
+        self._preparation = preparation
+        self._controllers = controllers
+        self._scratch = scratch
+        self._workers = workers
+        self._builds = builds
+        self._peers = peers
+        self._collection = collection
+        self._containers = ContainerCalls(runtime_socket, controllers)
+
+    async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
+        """Opens the stream and answers what is asked on it; errors go to the caller."""
+        stream = dispatcher_pb2_grpc.RelayStub(channel).Open(None)
+        try:
+            hello = dispatcher.RelayHello(relay_id=relay_id, node_id=self._node.id)
+            await stream.write(dispatcher.RelayUp(hello=hello))
+            async with asyncio.timeout(FIRST_CALL_WAIT_S):
+                first = await stream.read()
+            if not isinstance(first, dispatcher.RelayDown) or first.WhichOneof("message") != "call":
+                return
+            try:
+                await self._serve_call(first.call, stream)
+            except (grpc.aio.AioRpcError, asyncio.CancelledError):
+                raise
+            except Exception as error:
+                failure = call_error(error)
+                if isinstance(error, RelayFailed):
+                    failure.code = error.code
+                if failure.code == "INTERNAL":
+                    log.exception("relay.failed", error, call=str(first.call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- ours, not logging
+                await _say(stream, calls.RelayOutput(error=failure))
+            await stream.done_writing()
+            # Cancelling the call would throw away what is still on its way to the caller.
+            async with asyncio.timeout(LAST_WORD_WAIT_S):
+                while isinstance(await stream.read(), dispatcher.RelayDown):
+                    pass
+        except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
+            log.debug("relay.ended", relay=relay_id, why=str(error))
+        finally:
+            stream.cancel()
+
+    async def _serve_call(self, call: calls.RelayCall, stream: _Stream) -> None:
+        scope = {"stack_prefix": call.stack_prefix, "reserved_images": " ".join(call.reserved_images)}
+        match call.WhichOneof("call"):
+            case "logs":
+                await self._serve_logs(call.logs, stream)
+            case "image_load":
+                await self._serve_image_work(stream, {"work": "load", **scope})
+            case "image_pull" | "image_push" as kind:
+                wish: dict[str, object] = {
+                    "work": kind.removeprefix("image_"),
+                    "reference": getattr(call, kind).reference,
+                    "login": as_wish(getattr(call, kind).login),
+                    "platform": call.image_pull.platform,
+                }
+                await self._serve_image_work(stream, {**wish, **scope})
+            case "image_save":
+                await self._serve_image_save(call.image_save, stream)
+            case "image_fetch":
+                await self._serve_fetch(call.image_fetch, stream)
+            case "image_prune":
+                await self._serve_prune(call.image_prune, stream)
+            case "registry_check":
+                login = read_wish(as_wish(call.registry_check.login))
+                if login is None:
+                    raise RelayFailed("INVALID_ARGUMENT", "cannot check a login that names no registry; name one")
+                await asyncio.to_thread(check_login, login)
+                await _say(stream, calls.RelayOutput(result=calls.RelayResult()))
+            case "image_import":
+                changes = list(call.image_import.changes)
+                wish = {
+                    "work": "import",
+                    "reference": call.image_import.reference,
+                    "changes": changes,
+                    "platform": call.image_import.platform,
+                }
+                await self._serve_image_work(stream, {**wish, **scope})
+            case "image_build":
+                await self._builds.serve(stream, scope)
+            case kind if kind in KINDS:
+                await self._containers.serve(call, stream)
+            case kind:
+                raise RelayFailed("UNIMPLEMENTED", f"this node cannot serve the call {kind}; upgrade it")
+
+    # ---- logs --------------------------------------------------------------------------------------
+
+    async def _serve_logs(self, call: calls.LogsCall, stream: _Stream) -> None:
+        caller = Caller(stream)
+        listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
+        passing = asyncio.create_task(self._pass_logs_on(call, caller), name="logs-lines")
+        try:
+            # Who follows a task that says nothing may go away as well.
+            await asyncio.wait({listening, passing}, return_when=asyncio.FIRST_COMPLETED)
+            if passing.done():
+                passing.result()
+                await caller.say(calls.RelayOutput(result=calls.RelayResult()))
+                await caller.finish(listening)
+        finally:
+            listening.cancel()
+            passing.cancel()
+            await asyncio.gather(listening, passing, return_exceptions=True)
+
+    async def _pass_logs_on(self, call: calls.LogsCall, caller: Caller) -> None:
+        if not call.options.follow:
+            async for lines in in_order([self._lines_of(task_id, call.options) for task_id in call.task_ids]):
+                for batch in log_batches(lines):
+                    await caller.say(calls.RelayOutput(log_lines=batch))
+            return
+        queue: asyncio.Queue[calls.LogLines | None] = asyncio.Queue(LOG_QUEUE_CHUNKS)
+        async with asyncio.TaskGroup() as group:
+            for task_id in call.task_ids:
+                group.create_task(self._read_log(task_id, call.options, queue))
+            ended = 0
+            while ended < len(call.task_ids):
+                chunk = await queue.get()
+                if chunk is None:
+                    ended += 1
+                else:
+                    await caller.say(calls.RelayOutput(log_lines=chunk))
+
+    async def _read_log(
+        self, task_id: str, options: calls.LogsOptions, queue: asyncio.Queue[calls.LogLines | None]
+    ) -> None:
+        async for lines in self._lines_of(task_id, options):
+            for batch in log_batches(lines):
+                await queue.put(batch)
+        await queue.put(None)
+
+    async def _lines_of(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:
+        """The output of one task in chunks."""
+        controller = self._controllers().get(task_id)
+        over = controller.output_over if controller is not None else None
+        task = controller.task if controller is not None else None
+        path = self._preparation.log_path(task_id)
+        async for records in container_logs.stream_records(path, options, over):
+            yield [
+                calls.LogLine(
+                    task_id=task_id,
+                    service_name=task.service_name if task is not None else "",
+                    slot=task.slot if task is not None else 0,
+                    node_id=self._node.id,
+                    node_hostname=self._node.hostname,
+                    timestamp_unix_ns=record.timestamp_unix_ns,
+                    stream=record.stream,
+                    line=record.line,
+                )
+                for record in records
+            ]
+
+    # ---- images ------------------------------------------------------------------------------------
+
+    async def _serve_image_work(self, stream: _Stream, wish: dict[str, object]) -> None:
+        """Takes the upload to a file, has a process of its own do the work, and tells what became of it."""
+        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # The process gets ready while the upload comes.
+        async with self._workers.worker() as worker:
+            with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="upload-") as upload:
+                await _say(stream, calls.RelayOutput(ready=True))
+                await _receive_upload(stream, upload.fileno())
+                wish = {**wish, "root": str(self._images.root), "upload": upload.name}
+                async for event in events_of(worker, wish):
+                    await self._tell_image_event(stream, event)
+
+    async def _serve_image_save(self, call: calls.ImageSaveCall, stream: _Stream) -> None:
+        """Has a process of its own write the archive, and passes it on as it comes."""
+        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        async with self._workers.worker() as worker, archive_pipe(self._scratch) as (path, reader):
+
+            async def pass_on() -> None:
+                async for data in pieces(reader):
+                    await _say(stream, calls.RelayOutput(data=data))
+
+            passing = asyncio.create_task(pass_on(), name="image-save")
+            try:
+                wish: dict[str, object] = {
+                    "work": "save",
+                    "references": list(call.references),
+                    "leave_out": list(call.chains_here)[: defaults.FETCH_CHAINS_MAX],
+                    "offline": call.offline,
+                    "root": str(self._images.root),
+                    "archive": path,
+                }
+                async for event in events_of(worker, wish):
+                    if "images" in event:
+                        await passing  # the archive ends before the result
+                    await self._tell_image_event(stream, event)
+            finally:
+                passing.cancel()
+                await asyncio.gather(passing, return_exceptions=True)
+
+    async def _serve_fetch(self, call: calls.ImageFetchCall, stream: _Stream) -> None:
+        """Fetches an image from another node and reports the progress."""
+        fetching = asyncio.create_task(self._peers.fetch(call.reference, call.image_id), name="image-fetch")
+        try:
+            while not (await asyncio.wait({fetching}, timeout=defaults.TRANSFER_PROGRESS_MS / 1000))[0]:
+                if transfer := self._peers.transfers.get(call.image_id):
+                    await _say(stream, calls.RelayOutput(image_transfer=transfer))
+            await fetching
+        finally:
+            fetching.cancel()
+        if "@" not in call.reference:
+            # The user chose this image, so it replaces even one that was tagged later on this node.
+            await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
+        fetched = image_summary(self._images.resolve(call.image_id), self._node)
+        await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
+
+    async def _serve_prune(self, call: calls.ImagePruneCall, stream: _Stream) -> None:
+        """Removes what nothing wants, and tells how far it is, as large images take their time."""
+        work = self._collection.prune_build_cache() if call.only_build_cache else self._collection.prune(named=call.all)
+        pruning = asyncio.create_task(work, name="image-prune")
+        try:
+            while not (await asyncio.wait({pruning}, timeout=PRUNE_TELL_S))[0]:
+                progress = calls.BuildProgress(text=f"{self._node.hostname}: {self._collection.so_far}")
+                await _say(stream, calls.RelayOutput(build_progress=progress))
+            gone = await pruning
+        finally:
+            pruning.cancel()
+        pruned = calls.ImagePruneResult(untagged=gone.untagged, deleted=gone.deleted, freed_bytes=gone.freed_bytes)
+        await _say(stream, calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
+
+    async def _tell_image_event(self, stream: _Stream, event: dict[str, object]) -> None:
+        if "progress" in event:
+            progress = calls.BuildProgress(text=str(event["progress"]))
+            await _say(stream, calls.RelayOutput(build_progress=progress))
+        elif "transfer" in event:
+            await _say(stream, calls.RelayOutput(image_transfer=transfer_of(event)))
+        elif "error" in event:
+            raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
+        elif "images" in event:
+            ids = event["images"]
+            assert isinstance(ids, list)
+            made = [image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids]
+            await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=made)))
+
+
+async def _receive_upload(stream: _Stream, descriptor: int) -> None:
+    received = 0
+    while isinstance(message := await stream.read(), dispatcher.RelayDown):
+        match message.input.WhichOneof("input"):
+            case "data":
+                received += len(message.input.data)
+                if received > MAX_UPLOAD_BYTES:
+                    raise RelayFailed("RESOURCE_EXHAUSTED", f"the upload is larger than {MAX_UPLOAD_BYTES >> 30} GiB")
+                await asyncio.to_thread(os.write, descriptor, message.input.data)
+            case "end_of_data":
+                return
+            case "cancel":
+                raise RelayFailed("CANCELLED", "the caller went away during the upload")
+    raise RelayFailed("CANCELLED", "the upload broke off; send it again")
+
+
+async def _until_cancelled(stream: _Stream) -> None:
+    while isinstance(message := await stream.read(), dispatcher.RelayDown):
+        if message.input.WhichOneof("input") == "cancel":
+            return
+
+
+async def _say(stream: _Stream, output: calls.RelayOutput) -> None:
+    await stream.write(dispatcher.RelayUp(output=output))

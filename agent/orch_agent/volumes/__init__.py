@@ -1,0 +1,1 @@
+"""Named volumes and the file systems mounted for them."""

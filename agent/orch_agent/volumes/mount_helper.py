@@ -1,0 +1,156 @@
+"""A short-lived process for one operation on a mount point, which an unreachable file server may block for ever.
+
+The request is JSON on standard input, which keeps passwords out of the process list. On failure, the process prints the
+reason and exits with status 1.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from orch_runtime.errors import KernelError
+from orch_runtime.kernel import mounts
+from orch_runtime.kernel.user_namespace import in_user_namespace
+
+#: Flags of mount(2), with the options that set and clear them. "bind", "move" and "remount" are left out on purpose:
+#: they make the kernel ignore the type, which is what the node's policy judges.
+_FLAGS: Final = (
+    (mounts.MS_RDONLY, "ro", "rw"),
+    (mounts.MS_NOSUID, "nosuid", "suid"),
+    (mounts.MS_NOEXEC, "noexec", "exec"),
+    (1 << 4, "sync", "async"),
+    (1 << 10, "noatime", "atime"),
+    (1 << 11, "nodiratime", "diratime"),
+    (1 << 21, "relatime", "norelatime"),
+    (1 << 24, "strictatime", "nostrictatime"),
+)
+_SETS: Final = {name: flag for flag, name, _ in _FLAGS}
+_CLEARS: Final = {name: flag for flag, _, name in _FLAGS}
+#: Options that only fstab knows, and those on device nodes, which never work in a volume.
+_IGNORED: Final = frozenset({"defaults", "auto", "noauto", "nofail", "_netdev", "dev", "nodev"})
+_SYSTEM_PATH: Final = "/usr/sbin:/usr/bin:/sbin:/bin"
+_HINTS: Final = {
+    errno.ENODEV: "this node's kernel lacks the file system type; install its module",
+    errno.EINVAL: "check driver_opts; dmesg on the node has the details",
+    errno.EACCES: "check the credentials, and that the server allows this node",
+    errno.EPERM: "check that orchd runs as root, and that the server allows this node",
+}
+
+
+def kernel_arguments(kind: str, device: str, options: Sequence[str]) -> tuple[int, str]:
+    """Returns the flags and data for mount(2). Resolves the name of a file server, which the kernel cannot do.
+
+    Raises:
+        OSError: the name does not resolve.
+    """
+    flags, data = mounts.MS_NODEV, []
+    for option in options:
+        if option in _SETS or option in _CLEARS:
+            flags = (flags | _SETS.get(option, 0)) & ~_CLEARS.get(option, 0)
+        elif option not in _IGNORED:
+            data.append(option)
+    if kind in ("nfs", "nfs4", "cifs", "smb3"):
+        given = [option for option in data if option.startswith(("addr=", "ip="))]
+        if host := given[-1].partition("=")[2] if given else _server_of(kind, device):
+            data = [f"addr={_resolve(host)}", *(option for option in data if option not in given)]
+    return flags, ",".join(data)
+
+
+def _server_of(kind: str, device: str) -> str:
+    if kind.startswith("nfs"):
+        return device.partition(":/")[0]
+    return device.replace("\\", "/").lstrip("/").partition("/")[0]
+
+
+def _resolve(host: str) -> str:
+    try:
+        found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:
+        raise OSError(f"the server name {host!r} does not resolve on this node") from error
+    return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
+
+
+def _mount(point: str, kind: str, device: str, options: Sequence[str]) -> None:
+    mounts.mount(device, point, kind, *kernel_arguments(kind, device, options))
+
+
+def _mount_image(point: str, layers: Sequence[str]) -> None:
+    # mount(2) takes one page of options, so layers are named by descriptor. The empty mount point is the lowest
+    # layer, because an overlay without an upper directory needs at least two.
+    lower = ":".join(str(os.open(layer, os.O_PATH | os.O_DIRECTORY)) for layer in (*layers, point))
+    os.chdir("/proc/self/fd")
+    data = f"lowerdir={lower},userxattr" if in_user_namespace() else f"lowerdir={lower}"
+    mounts.mount("overlay", point, "overlay", mounts.MS_RDONLY | mounts.MS_NODEV, data)
+
+
+def _mount_layer(point: str, backing_file: str, size_bytes: int) -> None:
+    path = Path(backing_file)
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    path.unlink(missing_ok=True)
+    with path.open("xb") as file:
+        file.truncate(size_bytes)
+    # No journal: a layer never outlives a reboot. "discard" returns the space of deleted files to the node.
+    # The kernel frees the loop device with the last unmount.
+    for command in (
+        ["mkfs.ext4", "-qF", "-m0", "-b4096", "-I256", "-O^has_journal,^resize_inode", backing_file],
+        ["mount", "-n", "-t", "ext4", "-o", "loop,discard,noinit_itable", backing_file, point],
+    ):
+        result = subprocess.run(command, env={"PATH": _SYSTEM_PATH}, capture_output=True, text=True, check=False)
+        if result.returncode:
+            path.unlink()
+            raise OSError(" ".join(result.stderr.split()))
+
+
+def _populate(point: str, layers: Sequence[str], path: str) -> None:
+    if os.statvfs(point).f_flag & os.ST_RDONLY or any(Path(point).iterdir()):
+        return
+    from orch_agent.volumes.store import copy_from_image  # noqa: PLC0415
+    from orch_images.layers.merged import PathProblem  # noqa: PLC0415 - slow to import and rarely needed
+
+    try:
+        copy_from_image(layers, path, Path(point))
+    except (OSError, PathProblem) as error:
+        raise OSError(f"copying {path} from the image failed ({error}); set volume.nocopy to skip it") from error
+
+
+def _check_subpath(point: str, subpath: str) -> None:
+    try:
+        mounts.open_in_root(os.open(point, os.O_PATH | os.O_DIRECTORY), subpath, os.O_PATH)
+    except KernelError as error:
+        raise OSError(f"subpath {subpath}: {os.strerror(error.number)}; name a path that exists in it") from error
+
+
+_OPERATIONS: Final[dict[str, Callable[..., None]]] = {
+    "mount": _mount,
+    "mount_image": _mount_image,
+    "mount_layer": _mount_layer,
+    "populate": _populate,
+    "check_subpath": _check_subpath,
+    "unmount": mounts.unmount,
+}
+
+
+def main() -> None:
+    """Carries out the request on standard input."""
+    request = json.load(sys.stdin)
+    signal.alarm(int(request["timeout_s"]) + 2)  # in case the agent dies before it can kill this process
+    try:
+        _OPERATIONS[request["operation"]](*request["arguments"])
+    except KernelError as error:
+        hint = _HINTS.get(error.number, "check that the device or server is available on this node")
+        sys.exit(f"{os.strerror(error.number)}; {hint}")
+    except (OSError, ValueError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()

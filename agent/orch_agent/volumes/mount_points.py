@@ -1,0 +1,149 @@
+"""File systems that the node mounts for tasks: mounted for their first user and unmounted after their last.
+
+Each has a directory ``KEY`` with the mount point ``KEY/data`` and one file ``KEY/users/TASK`` per user, so the state
+survives a restart of the agent. They live outside the volume store and are never removed recursively, so nothing here
+can delete remote data. Only `mount_helper` processes access a mounted file system.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from orch_agent.volumes.store import VolumeError
+from orch_model.support import logs
+from orch_model.volume_drivers import FileSystem
+from orch_proto import defaults
+
+log = logs.get("volumes")
+_HELPER: Final = (sys.executable, "-P", "-m", "orch_agent.volumes.mount_helper")
+_IMAGE_PREFIX: Final = "image-"
+#: How long a killed helper gets to exit. A process that is stuck in the kernel may never do so.
+_KILL_WAIT_S: Final = 1.0
+
+
+class MountPoints:
+    """The mounted file systems below `root`. Mounting and unmounting may take `timeout_s` seconds each."""
+
+    def __init__(self, root: Path, timeout_s: float = defaults.VOLUME_MOUNT_TIMEOUT_MS / 1000) -> None:
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._root = root.resolve()
+        self._timeout_s = timeout_s
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def mount_volume(self, task_id: str, name: str, file_system: FileSystem) -> Path:
+        """Mounts a volume for a task and returns its mount point. Changed options get a mount of their own.
+
+        Raises:
+            VolumeError: the mount failed or timed out.
+        """
+        arguments = (file_system.type, file_system.device, file_system.options)
+        key = hashlib.sha256(json.dumps([name, *arguments]).encode()).hexdigest()[:16]
+        return await self._acquire(task_id, f"volume-{key}", "mount", arguments)
+
+    async def mount_image(self, task_id: str, image_id: str, layers: Sequence[str]) -> Path:
+        """Mounts the layers of an image, topmost first, read-only for a task and returns the mount point.
+
+        Raises:
+            VolumeError: the mount failed or timed out.
+        """
+        return await self._acquire(task_id, _IMAGE_PREFIX + image_id, "mount_image", (layers,))
+
+    async def mount_layer(self, task_id: str, backing_file: Path, size_bytes: int) -> Path:
+        """Creates a file system of a fixed size for a task's writable layer and returns its mount point.
+
+        Raises:
+            VolumeError: the node lacks mkfs.ext4, loop devices or the right to use them.
+        """
+        return await self._acquire(task_id, f"layer-{task_id}", "mount_layer", (str(backing_file), size_bytes))
+
+    async def populate(self, point: Path, layers: Sequence[str], path: str) -> None:
+        """Copies the directory `path` of an image into a mounted volume that is empty and writable.
+
+        Raises:
+            VolumeError: the copy failed or timed out.
+        """
+        async with self._locks[point.parent.name]:
+            await _run_helper("populate", (str(point), layers, path), defaults.VOLUME_COPY_TIMEOUT_MS / 1000)
+
+    async def check_subpath(self, point: Path, subpath: str) -> None:
+        """Checks that a path exists in a mounted file system.
+
+        Raises:
+            VolumeError: it does not, or the check timed out.
+        """
+        await _run_helper("check_subpath", (str(point), subpath), self._timeout_s)
+
+    def image_ids(self) -> set[str]:
+        """Returns the ids of the mounted images."""
+        return {folder.name.removeprefix(_IMAGE_PREFIX) for folder in self._root.glob(f"{_IMAGE_PREFIX}*")}
+
+    async def release(self, has_ended: Callable[[str], bool]) -> None:
+        """Drops the users for whose task id `has_ended` is true, and unmounts what is unused. Logs failures."""
+        for folder in list(self._root.iterdir()):
+            for user in _users(folder):
+                if has_ended(user.name):
+                    user.unlink()
+            # Whoever holds the lock of an unused mount is removing it.
+            if not _users(folder) and not self._locks[folder.name].locked():
+                try:
+                    await self._remove(folder)
+                except (VolumeError, OSError) as error:
+                    log.warning("volume.unmount_failed", path=str(folder), why=str(error))
+
+    async def _acquire(self, task_id: str, key: str, operation: str, arguments: Sequence[object]) -> Path:
+        users, point = self._root / key / "users", self._root / key / "data"
+        users.mkdir(parents=True, exist_ok=True)
+        (users / task_id).touch()
+        async with self._locks[key]:
+            if not await asyncio.to_thread(_mount_count, point):
+                point.mkdir(exist_ok=True)
+                await _run_helper(operation, (str(point), *arguments), self._timeout_s)
+        return point
+
+    async def _remove(self, folder: Path) -> None:
+        point = folder / "data"
+        async with self._locks[folder.name]:
+            # The helper of an agent that was killed may have mounted it a second time.
+            for _ in range(await asyncio.to_thread(_mount_count, point)):
+                await _run_helper("unmount", (str(point),), self._timeout_s)
+            if not _users(folder):
+                for empty in (point, folder / "users", folder):
+                    with contextlib.suppress(FileNotFoundError):
+                        empty.rmdir()
+
+
+def _users(folder: Path) -> list[Path]:
+    return list((folder / "users").glob("*"))
+
+
+def _mount_count(point: Path) -> int:
+    """Counts the mounts at a path without stat(2), which would wait for the file server."""
+    escaped = re.sub(rb"[ \t\n\\]", lambda match: b"\\%03o" % match[0][0], bytes(point))
+    return sum(line.split(b" ")[4] == escaped for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1])
+
+
+async def _run_helper(operation: str, arguments: Sequence[object], timeout_s: float) -> None:
+    request = json.dumps({"operation": operation, "arguments": arguments, "timeout_s": timeout_s}).encode()
+    pipe = asyncio.subprocess.PIPE
+    helper = await asyncio.create_subprocess_exec(*_HELPER, stdin=pipe, stderr=pipe)
+    try:
+        _, reason = await asyncio.wait_for(helper.communicate(request), timeout_s)
+    except TimeoutError:
+        raise VolumeError(f"timed out after {timeout_s:g} s; check that this node can reach the server") from None
+    finally:
+        if helper.returncode is None:
+            with contextlib.suppress(ProcessLookupError, TimeoutError):
+                helper.kill()
+                await asyncio.wait_for(helper.wait(), _KILL_WAIT_S)
+    if helper.returncode:
+        last_line = reason.decode(errors="replace").strip().rpartition("\n")[2]
+        raise VolumeError(last_line or f"the mount helper exited with status {helper.returncode}")

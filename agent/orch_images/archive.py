@@ -1,0 +1,356 @@
+"""Reads archives of images: `docker save` (manifest.json) and OCI image layouts (index.json), in a tar.
+
+Sources: OCI image specification, image-layout.md, image-index.md, manifest.md; docker's image tar format 1.2. The tar
+may come as a stream and compressed; it is then written aside first, as its table of contents comes last. Layers are
+checked by digest while they are unpacked into a folder of their own, and kept only when the digest is right.
+"""
+
+import json
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, BinaryIO, Self
+
+from orch_images import digests, files, manifests, reference
+from orch_images.digests import CHUNK_BYTES, HashingReader
+from orch_images.errors import ArchiveRefused, DigestMismatch, InvalidReference, LimitExceeded
+from orch_images.host_platform import accepted_platforms, is_accepted, parse_platform
+from orch_images.layers.store import LayerStore
+from orch_images.limits import ArchiveLimits, UnpackLimits
+from orch_images.model import read_config
+from orch_images.tar.compression import opened
+from orch_images.tar.reader import EntryKind, TarStream
+
+_FULL_NAME = "io.containerd.image.name"
+_REF_NAME = "org.opencontainers.image.ref.name"
+_LINKS_MAX = 8
+ORIGIN_MEMBER = "origin.json"
+"""In an archive for another node: digests of the manifest and indexes that registries know the image by."""
+ORIGIN_DOCUMENTS_MAX = 16
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedImage:
+    """An image whose layers are in the store, ready to be registered."""
+
+    config_raw: bytes
+    manifest_raw: bytes
+    references: tuple[reference.Reference, ...]
+    documents: tuple[bytes, ...] = ()
+    """What registries know it by, if another node sent it (`origin`)."""
+
+
+def load(
+    source: BinaryIO | Path, layers: LayerStore, staging: Path, limits: ArchiveLimits, unpack_limits: UnpackLimits
+) -> Iterator[LoadedImage]:
+    """Yield each image of an archive after its layers were checked and kept.
+
+    Raises:
+        ArchiveRefused: the archive is malformed, hostile, too large, or has no image for this machine.
+    """
+    if isinstance(source, Path):
+        with source.open("rb") as file:
+            yield from load(file, layers, staging, limits, unpack_limits)
+        return
+    with _Members(source, staging, limits) as members:
+        documents = _documents(members) if ORIGIN_MEMBER in members else ()
+        images = _docker_images(members) if "manifest.json" in members else _oci_images(members)
+        for count, image in enumerate(images, start=1):
+            if count > limits.images:
+                raise LimitExceeded(f"the archive has more than {limits.images} images; load it in parts")
+            _unpack(members, image, layers, limits, unpack_limits)
+            yield LoadedImage(image.config_raw, image.manifest_raw, image.references, documents)
+
+
+@dataclass(frozen=True, slots=True)
+class _LayerBlob:
+    member: str
+    digest: str | None
+    """Digest of the bytes as archived; None where only the config's diffID names the layer."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ArchivedImage:
+    config_raw: bytes
+    manifest_raw: bytes
+    layers: tuple[_LayerBlob, ...]
+    references: tuple[reference.Reference, ...]
+
+
+def _unpack(
+    members: "_Members", image: _ArchivedImage, layers: LayerStore, limits: ArchiveLimits, unpack_limits: UnpackLimits
+) -> None:
+    document = read_config(image.config_raw)
+    if len(document.diff_ids) != len(image.layers):
+        raise ArchiveRefused(
+            f"the archive's image has {len(image.layers)} layers but its config names {len(document.diff_ids)}; "
+            "make the archive again"
+        )
+    if len(image.layers) > limits.layers:
+        raise LimitExceeded(f"the archive's image has more than {limits.layers} layers; build it with fewer steps")
+    if document.config.platform.os != "linux":
+        raise ArchiveRefused(f"the archive's image is for {document.config.platform}; load a Linux image")
+    chains = digests.chain_ids(document.diff_ids)
+    for blob, diff_id, chain_id in zip(image.layers, document.diff_ids, chains, strict=True):
+        if layers.get(chain_id):
+            continue
+        if blob.digest is not None and blob.digest != diff_id:  # else the diffID says the same, in one pass
+            members.check(blob.member, blob.digest)
+        parents = chains[: chains.index(chain_id)]
+        layers.unpack(
+            members.open(blob.member), diff_id=diff_id, chain_id=chain_id, parents=parents, limits=unpack_limits
+        )
+
+
+def _documents(members: "_Members") -> tuple[bytes, ...]:
+    listed = _sequence(_json(members.document(ORIGIN_MEMBER), ORIGIN_MEMBER), ORIGIN_MEMBER)
+    if len(listed) > ORIGIN_DOCUMENTS_MAX:
+        raise LimitExceeded(
+            f"the archive names more than {ORIGIN_DOCUMENTS_MAX} manifests of an image; look at its node"
+        )
+    return tuple(members.blob(_text(digest, ORIGIN_MEMBER)) for digest in listed)
+
+
+# ---- docker save ------------------------------------------------------------------------------------
+
+
+def _docker_images(members: "_Members") -> Iterator[_ArchivedImage]:
+    manifest = _json(members.document("manifest.json"), "manifest.json")
+    if not isinstance(manifest, list) or not manifest:
+        raise _malformed("manifest.json is not a list of images")
+    for item in manifest:
+        config_name = _text(_mapping(item, "manifest.json").get("Config"), "manifest.json: Config")
+        config_raw = members.document(config_name)
+        digest = _digest_in_name(config_name)
+        if digest and digests.of_bytes(config_raw) != digest:
+            raise DigestMismatch(f"the archive's {config_name} does not have the digest of its name; copy it again")
+        layers = tuple(
+            _LayerBlob(name, _digest_in_name(name))
+            for name in (_text(layer, "manifest.json: Layers[]") for layer in _sequence(item.get("Layers"), "Layers"))
+        )
+        tags = tuple(_text(tag, "manifest.json: RepoTags[]") for tag in _sequence(item.get("RepoTags"), "RepoTags"))
+        yield _ArchivedImage(config_raw, b"", layers, tuple(_reference(tag) for tag in tags))
+
+
+def _digest_in_name(name: str) -> str | None:
+    """The digest that a member's name promises: `blobs/sha256/HEX`, or `HEX.json` in older archives."""
+    leaf = name.removeprefix("blobs/sha256/").removesuffix(".json")
+    is_hex = len(leaf) == 64 and all(character in "0123456789abcdef" for character in leaf)
+    return f"sha256:{leaf}" if is_hex else None
+
+
+# ---- OCI layout -------------------------------------------------------------------------------------
+
+
+def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
+    if "index.json" not in members:
+        raise ArchiveRefused(
+            "the archive has neither manifest.json nor index.json, so it holds no image; load takes what docker save "
+            "or an OCI tool wrote, orch image import takes the tar of a root file system"
+        )
+    index = _mapping(_json(members.document("index.json"), "index.json"), "index.json")
+    by_name: dict[tuple[reference.Reference, ...], list[manifests.Descriptor]] = {}
+    for descriptor in _sequence(index.get("manifests"), "index.json: manifests"):
+        if entry := manifests.index_entry(descriptor):
+            by_name.setdefault(_names_of(descriptor), []).append(entry)
+    found = False
+    for names, entries in by_name.items():
+        # Entries of one name are the platforms of one image. Those without a name are separate images.
+        for group in [entries] if names else [[entry] for entry in entries]:
+            if image := _oci_image(members, manifests.ImageIndex(tuple(group)), names):
+                found = True
+                yield image
+    if not found:
+        raise ArchiveRefused(f"the archive has no image for {parse_platform()}; make one for it, e.g. with --platform")
+
+
+def _oci_image(
+    members: "_Members", index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
+) -> _ArchivedImage | None:
+    """The best image for this node. An index may list platforms that were not saved."""
+
+    def fetch(entry: manifests.Descriptor) -> bytes | None:
+        return members.blob(entry.digest, entry.size_bytes) if members.blob_name(entry.digest) in members else None
+
+    accepted = accepted_platforms()
+    foreign = None
+    for raw, manifest in manifests.search(index, accepted, fetch):
+        if members.blob_name(manifest.config.digest) not in members:
+            continue
+        layers = tuple(_LayerBlob(members.blob_name(one.digest, one.size_bytes), one.digest) for one in manifest.layers)
+        image = _ArchivedImage(members.blob(manifest.config.digest, manifest.config.size_bytes), raw, layers, names)
+        if is_accepted(read_config(image.config_raw).config, accepted):
+            return image
+        foreign = foreign or image
+    return foreign
+
+
+def _names_of(descriptor: Mapping[str, Any]) -> tuple[reference.Reference, ...]:
+    """The image's name by its annotations; a bare word there is only a tag and names nothing."""
+    annotations = _mapping(descriptor.get("annotations"), "annotations")
+    full = annotations.get(_FULL_NAME) or annotations.get(_REF_NAME) or ""
+    text = _text(full, "annotations")
+    return (_reference(text),) if ":" in text or "/" in text else ()
+
+
+# ---- the tar ----------------------------------------------------------------------------------------
+
+
+class _Region:
+    """Reads one member of the outer tar."""
+
+    def __init__(self, file: BinaryIO, offset: int, size: int) -> None:
+        self._file = file
+        self._offset = offset
+        self._left = size
+
+    def read(self, size: int, /) -> bytes:
+        if self._left == 0:
+            return b""
+        self._file.seek(self._offset)
+        data = self._file.read(min(size, self._left))
+        if not data:
+            raise _malformed("it ends within a file")
+        self._offset += len(data)
+        self._left -= len(data)
+        return data
+
+
+class _Members:
+    """The files of the outer tar by name, in a seekable file without compression."""
+
+    def __init__(self, source: BinaryIO, staging: Path, limits: ArchiveLimits) -> None:
+        self._limits = limits
+        # A nameless file: it vanishes with the process.
+        self._file = tempfile.TemporaryFile(dir=staging)  # noqa: SIM115 - closed by __exit__
+        self._places: dict[str, tuple[int, int]] = {}
+        self._links: dict[str, str] = {}
+        bounds = UnpackLimits(entries=limits.members, unpacked_bytes=limits.unpacked_bytes)
+        try:
+            self._spool(TarStream(opened(source)[1], bounds))
+        except BaseException:
+            self._file.close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._places or name in self._links
+
+    def _spool(self, entries: TarStream) -> None:
+        for entry in entries:
+            name = _joined("", entry.name)
+            if entry.kind is EntryKind.FILE:
+                offset = self._file.tell()
+                files.require_room(self._file.fileno(), entry.size)
+                for position, data in entries.chunks(entry):
+                    self._file.seek(offset + position)
+                    self._file.write(data)
+                self._file.truncate(self._file.seek(offset + entry.size))
+                self._places[name] = (offset, entry.size)
+            elif entry.kind is EntryKind.SYMLINK:
+                # Older `docker save` writes a layer that occurs twice as a link to its first copy.
+                self._links[name] = _joined(name, entry.target)
+            elif entry.kind is EntryKind.HARD_LINK:
+                self._links[name] = _joined("", entry.target)
+
+    def open(self, name: str) -> _Region:
+        wanted, name = name, _joined("", name)
+        for _ in range(_LINKS_MAX):
+            if name in self._places:
+                return _Region(self._file, *self._places[name])
+            if name not in self._links:
+                break
+            name = self._links[name]
+        raise _malformed(f"it names the file {wanted[:200]!r}, which it does not hold")
+
+    def document(self, name: str) -> bytes:
+        region = self.open(name)
+        parts = []
+        size = 0
+        while data := region.read(CHUNK_BYTES):
+            parts.append(data)
+            size += len(data)
+            if size > self._limits.document_bytes:
+                raise LimitExceeded(
+                    f"the archive's {name[:200]} has more than {self._limits.document_bytes} bytes; make it again"
+                )
+        return b"".join(parts)
+
+    def blob_name(self, digest: str, size: int | None = None) -> str:
+        name = "blobs/sha256/" + digests.hex_of(digest)
+        if name in self._places and size is not None and self._places[name][1] != size:
+            raise DigestMismatch(
+                f"the archive's {name} has another size than its descriptor says; copy the archive again"
+            )
+        return name
+
+    def blob(self, digest: str, size: int | None = None) -> bytes:
+        name = self.blob_name(digest, size)
+        raw = self.document(name)
+        if digests.of_bytes(raw) != digest:
+            raise DigestMismatch(f"the archive's {name} does not have the digest of its name; copy the archive again")
+        return raw
+
+    def check(self, name: str, digest: str) -> None:
+        """Compare a member's bytes with a digest."""
+        reader = HashingReader(self.open(name))
+        reader.drain()
+        if reader.digest() != digest:
+            raise DigestMismatch(f"the archive's {name} does not have the digest of its name; copy the archive again")
+
+
+def _joined(name: str, target: str) -> str:
+    """Where a link within the archive leads; used as a key of a table, never as a path."""
+    parts = [] if target.startswith("/") else name.split("/")[:-1]
+    for part in target.split("/"):
+        if part == "..":
+            parts = parts[:-1]
+        elif part not in ("", "."):
+            parts.append(part)
+    return "/".join(parts)
+
+
+def _reference(text: str) -> reference.Reference:
+    try:
+        return reference.parse(text)
+    except InvalidReference as error:
+        raise _malformed(f"it names an image {text[:200]!r} ({error})") from error
+
+
+def _json(raw: bytes, name: str) -> Any:
+    try:
+        return json.loads(raw)
+    except (ValueError, RecursionError) as error:
+        raise _malformed(f"{name} is not JSON ({error})") from error
+
+
+def _mapping(value: object, name: str) -> Mapping[str, Any]:
+    if value is None:
+        return {}
+    if not isinstance(value, dict):
+        raise _malformed(f"{name} is not an object")
+    return value
+
+
+def _sequence(value: object, name: str) -> Sequence[Any]:
+    if value is None:
+        return ()
+    if not isinstance(value, list):
+        raise _malformed(f"{name} is not a list")
+    return value
+
+
+def _text(value: object, name: str) -> str:
+    if not isinstance(value, str):
+        raise _malformed(f"{name} is not a string")
+    return value
+
+
+def _malformed(why: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the archive of images is malformed: {why}; make or copy it again")

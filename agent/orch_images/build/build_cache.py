@@ -1,0 +1,72 @@
+"""What builds leave on a node for the next ones: bounded, measured, removed.
+
+These are the layers of steps, the folders of `RUN --mount=type=cache`, and the clients' folders; and what killed builds
+left of theirs.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_images.build import secret_files
+from orch_images.build.cache_mounts import CacheMounts
+from orch_images.build.contexts import ContextStore
+from orch_images.step_cache import STEP_BYTES_MAX
+from orch_images.store import ImageStore
+
+_NONE = -1
+"""A bound in bytes that empty folders exceed as well."""
+
+
+@dataclass(frozen=True, slots=True)
+class BuildCacheUsage:
+    """How many things there are, how many a build uses now, and their bytes."""
+
+    total: int
+    active: int
+    size_bytes: int
+    active_bytes: int
+
+
+class BuildCache:
+    """The caches of one image store; safe while builds run.
+
+    Args:
+        images: the store.
+        secrets_folder: where builds hold their secrets.
+    """
+
+    def __init__(self, images: ImageStore, secrets_folder: Path | None = None) -> None:
+        self._images = images
+        self._secrets_folder = secrets_folder
+        self._mounts = CacheMounts.of(images.root)
+        self._contexts = ContextStore.of(images.root)
+
+    def usage(self) -> BuildCacheUsage:
+        """Measure all of them."""
+        mounts = self._mounts.usage()
+        contexts = self._contexts.sizes_bytes()
+        in_use = [mount.size_bytes for mount in mounts if mount.in_use]
+        steps = list(self._images.steps.records())
+        step_bytes = sum(self._images.step_layers().values())
+        return BuildCacheUsage(
+            total=len(steps) + len(mounts) + len(contexts),
+            active=len(in_use),
+            size_bytes=step_bytes + sum(mount.size_bytes for mount in mounts) + sum(contexts),
+            active_bytes=sum(in_use),
+        )
+
+    def trim(self) -> int:
+        """Remove what was used the longest time ago beyond the bounds, and what killed builds left; the bytes freed."""
+        if self._secrets_folder is not None:
+            secret_files.sweep(self._secrets_folder)
+        return self._trim_steps(STEP_BYTES_MAX) + self._mounts.trim() + self._contexts.prune()
+
+    def clear(self) -> int:
+        """Remove all that no build uses now; the bytes freed."""
+        self._images.steps.clear()
+        return self._images.collect_garbage() + self._mounts.trim(_NONE) + self._contexts.prune(_NONE)
+
+    def _trim_steps(self, bytes_max: int) -> int:
+        sizes = self._images.step_layers()
+        self._images.steps.trim(lambda chain_id: sizes.get(chain_id, 0), bytes_max)
+        return self._images.collect_garbage()

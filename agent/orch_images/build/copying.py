@@ -1,0 +1,142 @@
+"""COPY and ADD: where each source lands, and how it is written into the step's layer.
+
+Source: docker's Dockerfile reference, COPY and ADD, "Copying files and directories", "Destination", and ADD's
+"Adding local tar archives".
+"""
+
+import stat
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_images.build.sources import Source, SourceTree
+from orch_images.build_errors import ContextError
+from orch_images.errors import ArchiveRefused
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.compression import opened
+from orch_images.tar.reader import TarStream
+from orch_model.support.decimals import is_decimal
+
+_ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class CopyPlan:
+    """One COPY or ADD with everything resolved."""
+
+    tree: SourceTree
+    sources: tuple[Source, ...]
+    destination: str
+    """Absolute; with a slash at its end if it must be a folder."""
+    attributes: Attributes
+    parents: bool = False
+    """--parents: sources keep the folders of their path, all below the destination."""
+
+
+def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
+    """Write the sources into the layer.
+
+    Raises:
+        ContextError: a source cannot go where it should.
+        ArchiveRefused: an archive that ADD unpacks is hostile or damaged.
+    """
+    try:
+        into_folder = _goes_into_folder(plan, writer)
+        for source in plan.sources:
+            if source.node.is_directory:
+                _copy_folder(plan, source, writer)
+            elif source.unpack and is_archive(source.node.source):
+                _unpack(plan, source, writer, limits)
+            else:
+                target = plan.destination.rstrip("/")
+                # A link that is named itself is written through; one that a file meets in a folder is replaced.
+                path = f"{target}/{source.name}" if into_folder else writer.tree.resolve(target)
+                writer.copy(source.node, path, plan.attributes)
+    except PathProblem as error:
+        raise ContextError(f"cannot copy to {plan.destination!r}: {error}") from error
+
+
+def owner(text: str, tree: MergedTree) -> tuple[int, int]:
+    """The ids of `--chown=user:group`, names looked up in the image's own /etc/passwd and /etc/group.
+
+    Raises:
+        ContextError: a name is not in the image.
+    """
+    user, colon, group = text.partition(":")
+    uid, primary = _account(tree, "/etc/passwd", user)
+    gid = _account(tree, "/etc/group", group)[0] if colon else primary
+    return uid, gid
+
+
+def is_archive(path: str) -> bool:
+    """Whether a file is a tar, compressed or not, judged by its first header; an empty tar is none."""
+    limits = UnpackLimits(entries=1_000_000)
+    try:
+        with Path(path).open("rb") as file:
+            return next(iter(TarStream(opened(file)[1], limits)), None) is not None
+    except ArchiveRefused:
+        return False
+
+
+def _goes_into_folder(plan: CopyPlan, writer: LayerWriter) -> bool:
+    if plan.destination.endswith("/") or plan.parents:
+        return True
+    present = writer.tree.lookup(plan.destination)
+    if present and present.is_directory:
+        return True
+    if len(plan.sources) > 1:
+        raise ContextError(
+            f"{len(plan.sources)} sources cannot become the one file {plan.destination!r}; "
+            "end the destination with a slash to make it a folder"
+        )
+    return False
+
+
+def _copy_folder(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
+    destination = f"{plan.destination.rstrip('/')}/{source.name}" if plan.parents else plan.destination
+    target = writer.make_directory(destination, plan.attributes)
+    for relative, node in plan.tree.below(source.node):
+        writer.copy(node, f"{target.rstrip('/')}/{relative}", plan.attributes)
+
+
+def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackLimits) -> None:
+    """Unpack into the layer. As in Docker, the destination is the root for the archive's paths and links."""
+    destination = writer.tree.lookup(writer.make_directory(plan.destination, plan.attributes))
+    assert destination is not None, "it was just created"
+    upper, *lower = destination.folders
+    with Path(source.node.source).open("rb") as file:
+        Extractor(upper, limits, whiteouts=False, lower=lower).extract(TarStream(opened(file)[1], limits))
+    writer.forget_paths()
+
+
+def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
+    """The id of a name and its primary group; a number stands for itself (and its group)."""
+    if is_decimal(name) and len(name) < 11:
+        return int(name), int(name)
+    try:
+        node = tree.lookup(file)
+    except PathProblem as error:
+        raise ContextError(f"--chown={name}: {error}") from error
+    # A build step can put a device node here, which would open a device of the host.
+    if node and stat.S_ISREG(node.status.st_mode):
+        with Path(node.source).open("rb") as accounts:
+            text = accounts.read(_ACCOUNTS_BYTES_MAX).decode("utf-8", "replace")
+        fields = _line_of(text.splitlines(), name)
+        if fields:
+            return int(fields[2]), int(fields[3]) if file == "/etc/passwd" else int(fields[2])
+    raise ContextError(f"--chown: the image's {file} has no {name!r}; create it in an earlier RUN, or use its number")
+
+
+def _line_of(lines: Sequence[str], name: str) -> list[str] | None:
+    for line in lines:
+        fields = line.split(":")
+        if (
+            fields[0] == name
+            and len(fields) >= 4
+            and is_decimal(fields[2])
+            and (is_decimal(fields[3]) or len(fields) == 4)
+        ):
+            return fields
+    return None

@@ -1,0 +1,168 @@
+"""One build while it runs: what its steps share."""
+
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from orch_images.build.cache_mounts import CacheMounts
+from orch_images.build.contexts import ContextFolder
+from orch_images.build.progress import StepLog
+from orch_images.build.runner import Output, RunSettings, StepRunner
+from orch_images.build.secret_files import SecretFiles
+from orch_images.build.sources import SourceTree, context_tree
+from orch_images.build.ssh_agents import SshAgents
+from orch_images.build.state import StageState
+from orch_images.build_errors import BuildError
+from orch_images.dockerfile.expand import ExpansionError, expand
+from orch_images.dockerfile.parser import Instruction
+from orch_images.dockerfile.stages import Plan, Stage
+from orch_images.errors import ImageError, ImageNotFound
+from orch_images.host_platform import PORTABLE
+from orch_images.layers.merged import MergedTree
+from orch_images.model import ImageInfo
+from orch_images.selection import select
+from orch_images.step_cache import Step
+from orch_images.store import ImageStore
+
+FetchImage = Callable[[str, str], str | None]
+"""Brings an image to this node by its name and platform, or raises ImageError. May return another local name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """A step that changes files, ready to be looked up or done."""
+
+    key: Mapping[str, object]
+    write: Callable[[Path, tuple[str, ...], Output], None]
+    """Writes into a step's folder `diff`, above the given lower folders; may tell lines of output."""
+    has_client_times: bool = False
+    """Whether files are dated as on the client, which differs from one to the next."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Where COPY --from or a mount reads: the build's folder, a stage or an image."""
+
+    tree: SourceTree
+    chain_id: str | None
+    """The stack of layers that is read; None for the build's folder, or a stage without any."""
+    is_context: bool
+
+
+@dataclass(slots=True)
+class Job:
+    """What the steps of one build share; used by several threads."""
+
+    store: ImageStore
+    runner: StepRunner
+    plan: Plan
+    context: SourceTree
+    build_args: Mapping[str, str]
+    log: StepLog
+    secrets: SecretFiles
+    caches: CacheMounts
+    scratch: Path
+    """A folder of the store's staging area, for what is fetched or written aside."""
+    agents: SshAgents
+    named: Mapping[str, ContextFolder | str] = field(default_factory=dict)
+    """What the caller gave a name of its own: folders, and images by their names."""
+    no_cache: bool = False
+    no_cache_stages: frozenset[str] = frozenset()
+    """Stages whose steps are all done again."""
+    pull: bool = False
+    """Ask for images even if they are here."""
+    platform: str = ""
+    """The target platform; empty for this node's own."""
+    run: RunSettings = field(default_factory=RunSettings)
+    learned_steps: dict[str, Step] = field(default_factory=dict)
+    """What images say that were named as caches, by the keys of the layer cache."""
+    epoch_s: int | None = None
+    fetch_image: FetchImage | None = None
+    stop: threading.Event = field(default_factory=threading.Event)
+    finished: dict[int, StageState] = field(default_factory=dict)
+    uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
+    """When each step is noted as used in the cache: see there."""
+    _fetching: threading.Lock = field(default_factory=threading.Lock)
+    _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
+
+    def expanded(self, state: StageState, item: Instruction, word: str) -> str:
+        """A word with its variables replaced.
+
+        Raises:
+            DockerfileError: it is malformed.
+        """
+        try:
+            return expand(word, state.variables, escape=self.plan.dockerfile.escape)
+        except ExpansionError as error:
+            raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
+
+    def lower_dirs(self, state: StageState) -> tuple[str, ...]:
+        """The folders of a stage's layers, topmost first."""
+        return self.store.lower_dirs_of(state.chain_ids)
+
+    def image(self, name: str, platform: str = "") -> ImageInfo:
+        """An image of this node, brought here first if it is not and that is possible.
+
+        `platform` overrides the platform of the build.
+
+        Raises:
+            ImageNotFound: it is not here, and nothing can bring it.
+            ImageError: it cannot be brought.
+        """
+        platform = platform or self.platform or PORTABLE
+        with self._fetching:
+            if self.fetch_image is None:
+                try:
+                    return select(self.store, name, platform)
+                except ImageNotFound as error:
+                    raise ImageNotFound(f"{error} (a build takes base images from this node; it pulls none)") from error
+            if not self.pull or (name, platform) in self._pulled:
+                with contextlib.suppress(ImageNotFound):
+                    return select(self.store, self._pulled.get((name, platform), name), platform, best_only=True)
+            try:
+                local_name = self.fetch_image(name, platform) or name
+            except ImageError as error:
+                if self.pull:
+                    raise
+                return self._local_substitute(name, error)
+            self._pulled[name, platform] = local_name
+            return select(self.store, local_name, platform)
+
+    def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
+        """Use a local image of another platform with a warning, as BuildKit does; without one, raise the error."""
+        try:
+            image = self.store.resolve(name)
+        except ImageNotFound:
+            raise pull_error from None
+        self.log.tell_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
+        return image
+
+    def origin(self, name: str, stage: Stage) -> Origin:
+        """What `from=name` means within a stage; empty is the build's folder.
+
+        Raises:
+            ImageError: it is an image that is not here.
+            BuildError: it is a stage that this build did not make.
+        """
+        if not name:
+            return Origin(self.context, None, is_context=True)
+        given = self.named.get(name.lower())
+        if isinstance(given, ContextFolder):
+            return Origin(context_tree(given), None, is_context=True)
+        name = given or name
+        earlier = self.plan.earlier(name, stage)
+        if earlier:
+            state = self.finished.get(earlier.index)
+            if state is None:
+                raise BuildError(
+                    f"from={name}: the stage {earlier.label} is not built before this one; name it without variables"
+                )
+            chains, described = state.chain_ids, f"the stage {earlier.label}"
+        else:
+            chains, described = self.image(name, stage.platform).chain_ids, f"the image {name}"
+        tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), described=described)
+        return Origin(tree, chains[-1] if chains else "", is_context=False)

@@ -1,0 +1,135 @@
+"""A client's wish for a build, as it came over the wire: every value is checked before it is used."""
+
+import base64
+import binascii
+import ipaddress
+import re
+from dataclasses import dataclass
+from typing import Any
+
+from orch_images.build.runner import BuildNetwork, RunSettings
+from orch_images.build_errors import BuildError
+from orch_model.build import session as protocol
+from orch_model.ulimits import ULIMITS
+
+_HOST_NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252})\Z")
+
+_NUMBER_MAX = (1 << 63) - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """A folder of the client: whose, its path there, and what is in it."""
+
+    owner: str
+    folder: str
+    entries: object
+
+
+class Wish:
+    """What is absent is empty; what is of another kind is refused.
+
+    Args:
+        values: the JSON of the wish.
+
+    Raises:
+        BuildError: by each method too.
+    """
+
+    def __init__(self, values: object) -> None:
+        if not isinstance(values, dict) or values.get("version") != protocol.VERSION:
+            raise BuildError("the client speaks another version of builds than this node; use orch of one version")
+        self._values: dict[str, Any] = values
+
+    def text(self, name: str) -> str:
+        """A text."""
+        return _text(self._values, name)
+
+    def truth(self, name: str) -> bool:
+        """Whether something is so."""
+        return self._values.get(name) is True
+
+    def table(self, name: str) -> dict[str, Any]:
+        """Values by name."""
+        value = self._values.get(name, {})
+        if not isinstance(value, dict):
+            raise _malformed(name)
+        return value
+
+    def texts(self, name: str) -> tuple[str, ...]:
+        """Several texts."""
+        value = self._values.get(name, [])
+        if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+            raise _malformed(name)
+        return tuple(value)
+
+    def pairs(self, name: str) -> dict[str, str]:
+        """Texts by name."""
+        value = self.table(name)
+        if not all(isinstance(item, str) for item in value.values()):
+            raise _malformed(name)
+        return value
+
+    def secrets(self) -> dict[str, bytes]:
+        """The secrets, by id."""
+        try:
+            return {name: base64.b64decode(text, validate=True) for name, text in self.pairs("secrets").items()}
+        except binascii.Error as error:
+            raise _malformed("secrets") from error
+
+    def listing(self, name: str) -> Listing:
+        """The build's folder, or a further one by its name."""
+        listing = self.table("folders").get(name) if name else self.table("context")
+        if not isinstance(listing, dict):
+            raise _malformed("folders")
+        return Listing(_text(listing, "owner"), _text(listing, "folder"), listing.get("entries"))
+
+    def run_settings(
+        self, *, is_privileged_allowed: bool, is_host_network_allowed: bool = False, network: BuildNetwork | None = None
+    ) -> RunSettings:
+        """What all RUN have in common."""
+        gateway = network.host_gateway if network and self.text("network") != "host" else "127.0.0.1"
+        hosts = {
+            name: gateway if address == "host-gateway" else address for name, address in self.pairs("hosts").items()
+        }
+        for name, address in hosts.items():
+            try:
+                ipaddress.ip_address(address)
+            except ValueError as error:
+                raise BuildError(f"the host {name} has no address but {address!r}; write NAME:ADDRESS") from error
+            if not _HOST_NAME.match(name):
+                raise BuildError(f"{name!r} is no host's name; write NAME:ADDRESS")
+        shm_bytes = self._values.get("shm_bytes")
+        if shm_bytes is not None and not (type(shm_bytes) is int and 0 < shm_bytes <= _NUMBER_MAX):
+            raise _malformed("shm_bytes")
+        return RunSettings(
+            network=self.text("network") or "default",
+            own_network=network,
+            may_use_host_network=is_host_network_allowed,
+            hosts=hosts,
+            shm_bytes=shm_bytes,
+            ulimits={name: _limits(name, pair) for name, pair in self.table("ulimits").items()},
+            may_be_insecure=is_privileged_allowed and "security.insecure" in self.texts("allow"),
+        )
+
+
+def _limits(name: str, pair: object) -> tuple[int, int]:
+    if name not in ULIMITS:
+        raise BuildError(f"{name} is no resource limit; known are {', '.join(sorted(ULIMITS))}")
+    if not isinstance(pair, list) or len(pair) != 2 or not all(type(value) is int and value >= -1 for value in pair):
+        raise BuildError(f"the resource limit {name} is malformed; write {name}=SOFT or {name}=SOFT:HARD")
+    soft, hard = pair
+    if hard != -1 and not 0 <= soft <= hard:
+        raise BuildError(f"the resource limit {name} has a soft limit above the hard one; write {name}=SOFT:HARD")
+    return soft, hard
+
+
+def _text(values: dict[str, Any], name: str) -> str:
+    value = values.get(name, "")
+    if not isinstance(value, str):
+        raise _malformed(name)
+    return value
+
+
+def _malformed(name: str) -> BuildError:
+    return BuildError(f"{name} of the client's wish is malformed; are client and node of one version?")

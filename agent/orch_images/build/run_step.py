@@ -1,0 +1,268 @@
+"""Prepares RUN: its command, its mounts, and what the layer cache knows the step by."""
+
+import contextlib
+import os
+import posixpath
+import secrets
+import shutil
+import stat
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_images.build import sources
+from orch_images.build.job import Job, Origin, Prepared
+from orch_images.build.runner import Output, StepCommand, StepMount
+from orch_images.build.sources import Source
+from orch_images.build.state import StageState
+from orch_images.build_errors import BuildError, DockerfileError, StepFailed
+from orch_images.dockerfile import metadata, mount_specs, stages
+from orch_images.dockerfile.mount_specs import MountSpec
+from orch_images.dockerfile.parser import Instruction
+from orch_images.dockerfile.stages import Stage
+from orch_images.errors import NotPermitted
+from orch_images.layers.merged import Attributes, LayerWriter
+from orch_images.rootfs import DEFAULT_PATH
+
+NETWORKS = ("default", "host", "none")
+_SCRIPTS = "/dev/pipes"
+"""Where heredocs that name their own interpreter stand (as in BuildKit)."""
+
+
+def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Prepared:
+    """The step of a RUN.
+
+    Raises:
+        DockerfileError: an option is wrong.
+        ContextError: the source of a bind mount is missing.
+        BuildError: a required secret was not given.
+    """
+
+    def fail(message: str) -> DockerfileError:
+        return job.plan.dockerfile.error(item.line, message)
+
+    working_dir, user = state.config.working_dir or "/", state.config.user
+    specs = mount_specs.read(item, working_dir, lambda word: job.expanded(state, item, word), fail)
+    network = job.expanded(state, item, item.flags.get("network", job.run.network))
+    if network not in NETWORKS:
+        raise fail(f"RUN --network={network} is unknown; choose one of {', '.join(NETWORKS)}")
+    own_network = job.run.network_for(network)
+    is_insecure = _is_insecure(job, item, fail)
+    environment, key_environment = _environment(job, state, specs)
+    args, script = _command(state, item)
+    binds = {index: _bound(job, stage, spec) for index, spec in enumerate(specs) if spec.kind == "bind"}
+
+    def write(folder: Path, lower: tuple[str, ...], output: Output) -> None:
+        (folder / "work").mkdir()
+        with contextlib.ExitStack() as held:
+            mounter = _Mounter(job, stage, folder, held, fail)
+            made = [mounter.mount(spec, binds.get(index)) for index, spec in enumerate(specs)]
+            mounts = [mount for mount in made if mount]
+            if script:
+                mounts.append(_script_file(folder, item.heredocs[0].name, script))
+            command = StepCommand(
+                lower,
+                str(folder / "diff"),
+                str(folder / "work"),
+                args,
+                environment,
+                working_dir,
+                user,
+                tuple(mounts),
+                host_network=network != "none" and own_network is None,
+                network=own_network,
+                settings=job.run,
+                is_insecure=is_insecure,
+                stop=job.stop,
+            )
+            code = job.runner.run(command, output)
+        if code != 0:
+            raise StepFailed(
+                f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command ended with exit code {code}; "
+                "its output above says why",
+                exit_code=code,
+            )
+
+    key: dict[str, object] = {
+        "step": "RUN",
+        "args": args,
+        "script": script,
+        "env": key_environment,
+        "cwd": working_dir,
+        "user": user,
+    }
+    if specs:
+        key["mounts"] = [_key(spec, binds.get(index)) for index, spec in enumerate(specs)]
+    if network != "default":
+        key["network"] = network
+    if is_insecure:
+        key["security"] = "insecure"
+    if job.run.hosts:
+        key["hosts"] = sorted(job.run.hosts.items())
+    return Prepared(key, write)
+
+
+def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
+    security = item.flags.get("security", "sandbox")
+    if security not in ("sandbox", "insecure"):
+        raise fail(f"RUN --security={security} is unknown; choose sandbox or insecure")
+    if security == "insecure" and not job.run.may_be_insecure:
+        raise fail(
+            "RUN --security=insecure is granted to no build unasked; build with --allow security.insecure, "
+            "on a node whose orchd runs with --allow privileged, as a user without a stack prefix"
+        ) from NotPermitted()
+    return security == "insecure"
+
+
+def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tuple[tuple[str, ...], list[str]]:
+    """The command's environment, and the part of it that the cache's key holds: no proxies, no secrets."""
+    predefined = {name: value for name, value in job.build_args.items() if name in stages.PREDEFINED_ARGS}
+    env = {**predefined, **state.variables}
+    env.setdefault("PATH", DEFAULT_PATH.partition("=")[2])
+    kept = sorted(f"{name}={value}" for name, value in env.items() if name not in stages.PREDEFINED_ARGS)
+    for spec in specs:
+        content = job.secrets.content(spec.id) if spec.kind == "secret" and spec.env else None
+        if content is not None:
+            env[spec.env] = content.decode("utf-8", "surrogateescape")
+    agent = next((spec for spec in specs if spec.kind == "ssh" and job.agents.has(spec.id)), None)
+    if agent is not None:
+        env["SSH_AUTH_SOCK"] = agent.target
+    return tuple(f"{name}={value}" for name, value in env.items()), kept
+
+
+def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str]:
+    """The argument list, and the text of a script that names its own interpreter (else empty)."""
+    if not item.heredocs:
+        return metadata.command_of(state.config, item), ""
+    shell = state.config.shell or metadata.DEFAULT_SHELL
+    line = item.args[0]
+    alone = line.strip() in {
+        f"<<{dash}{quote}{doc.name}{quote}" for doc in item.heredocs for dash in ("", "-") for quote in ("", '"', "'")
+    }
+    if alone and item.heredocs[0].body.startswith("#!"):
+        return (*shell, f"{_SCRIPTS}/{item.heredocs[0].name}"), item.heredocs[0].body
+    if alone:
+        return (*shell, item.heredocs[0].body), ""
+    return (*shell, line + "\n" + "".join(f"{doc.body}{doc.name}\n" for doc in item.heredocs)), ""
+
+
+# ---- mounts --------------------------------------------------------------------------------------
+
+
+def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[Origin, Source]:
+    origin = job.origin(spec.origin, stage)
+    found = origin.tree.find(posixpath.normpath(spec.source).lstrip("/") or ".")
+    if len(found) != 1:
+        raise BuildError(f"--mount: source={spec.source} names {len(found)} things; name one file or folder")
+    return origin, found[0]
+
+
+def _key(spec: MountSpec, bound: tuple[Origin, Source] | None) -> list[object]:
+    """What the result depends on: the content of binds; of caches and secrets only where they stand (as BuildKit)."""
+    content: object = ""
+    if bound:
+        origin, source = bound
+        content = (
+            sources.digest(origin.tree, [source], Attributes()) if origin.is_context else [origin.chain_id, spec.source]
+        )
+    return [spec.kind, spec.target, spec.id, spec.env, spec.read_only, spec.mode, spec.uid, spec.gid, content]
+
+
+@dataclass(frozen=True, slots=True)
+class _Mounter:
+    """Makes the mounts of one step for the time of `held`."""
+
+    job: Job
+    stage: Stage
+    folder: Path
+    held: contextlib.ExitStack
+    fail: mount_specs.Fail
+
+    def mount(self, spec: MountSpec, bound: tuple[Origin, Source] | None) -> StepMount | None:
+        """The mount; None for an optional secret that was not given, or one that is only a variable."""
+        match spec.kind:
+            case "bind":
+                assert bound is not None
+                source = _bind_source(*bound, self.folder, read_only=spec.read_only)
+                return StepMount(spec.target, source, spec.read_only)
+            case "cache":
+                if prefix := self.job.store.scope.prefix:
+                    spec = replace(spec, id=f"{prefix}\0{spec.id}")
+                folder = self.held.enter_context(
+                    self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)
+                )
+                return StepMount(spec.target, str(folder), spec.read_only)
+            case "tmpfs":
+                size = () if spec.size_bytes is None else (f"size={spec.size_bytes}",)
+                return StepMount(spec.target, "", read_only=False, options=("mode=1777", *size))
+            case "secret":
+                return self._secret(spec)
+            case _:
+                return self._agent(spec)
+
+    def _fill(self, spec: MountSpec, target: Path) -> None:
+        """The first content of a cache."""
+        if spec.origin:
+            origin, source = _bound(self.job, self.stage, spec)
+            _copy_tree(origin, source, target, link=False)
+
+    def _agent(self, spec: MountSpec) -> StepMount | None:
+        if not self.job.agents.has(spec.id):
+            if spec.required:
+                raise self.fail(f"RUN needs the ssh agent {spec.id}; give it by --ssh {spec.id}")
+            self.job.log.tell_warning(f"the ssh agent {spec.id} was not given; the step runs without it")
+            return None
+        mode = 0o600 if spec.mode is None else spec.mode
+        listening = self.job.agents.listening(spec.id, self.job.secrets.folder, uid=spec.uid, gid=spec.gid, mode=mode)
+        return StepMount(spec.target, str(self.held.enter_context(listening)), read_only=False)
+
+    def _secret(self, spec: MountSpec) -> StepMount | None:
+        if self.job.secrets.content(spec.id) is None:
+            if spec.required:
+                raise self.fail(f"RUN needs the secret {spec.id}; give it by --secret id={spec.id},src=FILE")
+            self.job.log.tell_warning(f"the secret {spec.id} was not given; the step runs without it")
+            return None
+        if not spec.target:
+            return None
+        return StepMount(spec.target, str(self.held.enter_context(self.job.secrets.file(spec))), read_only=True)
+
+
+def _bind_source(origin: Origin, source: Source, folder: Path, *, read_only: bool) -> str:
+    """What is mounted: the thing itself where it stands in one folder and is only read, else a copy beside the step."""
+    node = source.node
+    if read_only and not node.is_directory:
+        return node.source
+    if read_only and len(node.folders) == 1:
+        return node.folders[0]
+    copy = folder / f"bind-{secrets.token_hex(4)}"
+    if node.is_directory:
+        copy.mkdir()
+        _copy_tree(origin, source, copy, link=read_only)
+    else:
+        copy.mkdir()
+        LayerWriter(str(copy), ()).copy(node, "/file", Attributes())
+        return str(copy / "file")
+    return str(copy)
+
+
+def _copy_tree(origin: Origin, source: Source, target: Path, *, link: bool) -> None:
+    """Put what a folder holds into `target`; with `link` the files are the same ones, for reading only."""
+    writer = LayerWriter(str(target), ())
+    status = source.node.status
+    target.chmod(stat.S_IMODE(status.st_mode))
+    os.chown(target, status.st_uid, status.st_gid)
+    for relative, node in origin.tree.below(source.node):
+        if link and stat.S_ISREG(node.status.st_mode):
+            try:
+                os.link(node.source, target / relative, follow_symlinks=False)
+            except OSError:  # another file system, or too many links
+                shutil.copy2(node.source, target / relative, follow_symlinks=False)
+        else:
+            writer.copy(node, f"/{relative}", Attributes())
+
+
+def _script_file(folder: Path, name: str, text: str) -> StepMount:
+    path = folder / "script"
+    path.write_text(text, encoding="utf-8", errors="surrogateescape")
+    path.chmod(0o755)
+    return StepMount(f"{_SCRIPTS}/{name}", str(path), read_only=True)

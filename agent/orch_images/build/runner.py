@@ -1,0 +1,120 @@
+"""Who executes RUN: the promise the builder relies on."""
+
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Protocol, TypeVar
+
+from orch_images.errors import NotPermitted
+
+_Result = TypeVar("_Result")
+Output = Callable[[str], None]
+"""Takes one line of the command's output, without its line feed."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepMount:
+    """Something mounted into the command's root file system for its time only."""
+
+    target: str
+    """Absolute, within the container."""
+    source: str
+    """A file or folder of the host; empty for a tmpfs."""
+    read_only: bool
+    options: tuple[str, ...] = ()
+    """For a tmpfs: `size=...` and `mode=...`."""
+
+
+class BuildNetwork(Protocol):
+    """A build's own network, with outbound access."""
+
+    host_gateway: str
+    """The address at which steps reach the node."""
+
+    def namespace(self) -> str:
+        """Returns the path of its network namespace."""
+        ...
+
+    def resolv_conf(self) -> str:
+        """Returns the text of /etc/resolv.conf inside it."""
+        ...
+
+    def call(self, function: Callable[[], _Result]) -> _Result:
+        """Calls a function inside it."""
+        ...
+
+    def close(self) -> None:
+        """Removes it."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class RunSettings:
+    """What all RUN of a build have in common."""
+
+    network: str = "default"
+    """Where a step does not say: default, host or none."""
+    hosts: Mapping[str, str] = field(default_factory=dict)
+    """Addresses by name, for /etc/hosts."""
+    shm_bytes: int | None = None
+    """Size of /dev/shm."""
+    ulimits: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    """Soft and hard limits by name (nofile); negative: none."""
+    may_be_insecure: bool = False
+    """Whether --security=insecure is granted, by the client and the node."""
+    own_network: BuildNetwork | None = None
+    """What the mode `default` means. Without one it means the host's network."""
+    may_use_host_network: bool = True
+
+    def network_for(self, mode: str) -> BuildNetwork | None:
+        """Returns the build's own network if a mode means that, else None.
+
+        Raises:
+            NotPermitted: the mode is `host`, and this build may not use it.
+        """
+        if mode == "host" and not self.may_use_host_network:
+            raise NotPermitted(
+                "the host's network needs a node that allows host-network and a user without a stack prefix; "
+                "use the default network, or have an admin run: orch node update NODE --allow host-network"
+            )
+        return self.own_network if mode == "default" else None
+
+    def download(self, fetch: Callable[[], _Result]) -> _Result:
+        """Calls `fetch` for ADD in the build's network. As in Docker, the mode `none` applies to RUN only."""
+        network = self.network_for("host" if self.network == "host" else "default")
+        return network.call(fetch) if network else fetch()
+
+
+@dataclass(frozen=True, slots=True)
+class StepCommand:
+    """A command and the root file system it runs in."""
+
+    lower_dirs: tuple[str, ...]
+    """Layers below, topmost first; at least one."""
+    upper_dir: str
+    work_dir: str
+    args: tuple[str, ...]
+    env: tuple[str, ...]
+    working_dir: str
+    user: str
+    mounts: tuple[StepMount, ...] = ()
+    host_network: bool = True
+    """False: `network`, or without that an empty network."""
+    settings: RunSettings = RunSettings()
+    is_insecure: bool = False
+    """With all capabilities and devices of the node."""
+    stop: threading.Event | None = None
+    """Set when the build has failed elsewhere: the command is then ended."""
+    network: BuildNetwork | None = None
+
+
+class StepRunner(Protocol):
+    """Runs commands of a build; called from several threads at once."""
+
+    def run(self, command: StepCommand, output: Output) -> int:
+        """Run to the end and return the exit code (128 + n for a signal); files it wrote are in `upper_dir`.
+
+        Raises:
+            BuildError: the command could not be started, or was ended by `stop`.
+        """
+        ...

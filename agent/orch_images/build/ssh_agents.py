@@ -1,0 +1,105 @@
+"""`RUN --mount=type=ssh`: a socket in the step behind which the client's ssh agent answers.
+
+The keys stay where they are: each connection that a step makes travels in the build's own conversation to the client,
+which connects it to its agent (`orch_model.build.session`, AGENT_OPEN and what follows).
+"""
+
+import contextlib
+import os
+import secrets
+import socket
+import threading
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+
+from orch_model.build import session as protocol
+
+DEFAULT_AGENT = "default"
+"""The id of the agent that is meant where none is named."""
+CONNECTIONS_MAX = 32
+"""Connections to agents that one build may have open."""
+_READ_BYTES = 64 * 1024
+_NUMBER_BYTES = 4
+
+Send = Callable[[bytes, bytes], None]
+
+
+class SshAgents:
+    """The agents that a client offers a build, by their ids."""
+
+    def __init__(self, ids: Collection[str], send: Send) -> None:
+        """Offer `ids`; `send` takes a frame's kind and content for the client, from any thread."""
+        self._ids = frozenset(ids)
+        self._send = send
+        self._lock = threading.Lock()
+        self._connections: dict[bytes, socket.socket] = {}
+        self._last = 0
+
+    def __bool__(self) -> bool:
+        """Whether there is any."""
+        return bool(self._ids)
+
+    def has(self, name: str) -> bool:
+        """Whether the client offers this agent."""
+        return name in self._ids
+
+    @contextlib.contextmanager
+    def listening(self, name: str, folder: Path, *, uid: int, gid: int, mode: int) -> Iterator[Path]:
+        """A socket below `folder` behind which the agent `name` answers; removed afterwards."""
+        path = folder / secrets.token_hex(4)  # a socket's path is short
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+            try:
+                listener.bind(str(path))
+                os.chown(path, uid, gid)
+                path.chmod(mode)
+                listener.listen()
+                threading.Thread(target=self._accept, args=(listener, name), name="ssh-agent", daemon=True).start()
+                yield path
+            finally:
+                with contextlib.suppress(OSError):
+                    listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
+                path.unlink(missing_ok=True)
+
+    def _accept(self, listener: socket.socket, name: str) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                connection, _ = listener.accept()
+                with self._lock:
+                    if len(self._connections) >= CONNECTIONS_MAX:
+                        connection.close()
+                        continue
+                    self._last += 1
+                    number = self._last.to_bytes(_NUMBER_BYTES, "big")
+                    self._connections[number] = connection
+                self._send(protocol.AGENT_OPEN, number + name.encode())
+                threading.Thread(target=self._pass_on, args=(number, connection), name="ssh", daemon=True).start()
+
+    def _pass_on(self, number: bytes, connection: socket.socket) -> None:
+        with contextlib.suppress(OSError, protocol.SessionBroken):
+            while data := connection.recv(_READ_BYTES):
+                self._send(protocol.AGENT_DATA, number + data)
+            self._send(protocol.AGENT_CLOSE, number)
+        self._close(number)
+
+    def received(self, kind: bytes, content: bytes) -> None:
+        """Take a frame of the client about one of its agents' connections; one that is over is no error."""
+        number, data = content[:_NUMBER_BYTES], content[_NUMBER_BYTES:]
+        connection = self._connections.get(number)
+        if connection is None:
+            return
+        if kind == protocol.AGENT_CLOSE:
+            self._close(number)
+            return
+        with contextlib.suppress(OSError):
+            connection.sendall(data)
+
+    def _close(self, number: bytes) -> None:
+        with self._lock:
+            connection = self._connections.pop(number, None)
+        if connection is not None:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+            connection.close()
+
+
+NO_AGENTS = SshAgents((), lambda _kind, _content: None)

@@ -1,0 +1,265 @@
+"""Builds stages: each instruction in turn, each step from the cache or anew, independent stages side by side."""
+
+import concurrent.futures
+import contextlib
+import hashlib
+import json
+import os
+import posixpath
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_images import files
+from orch_images.build import copy_step, copying, reproducible, run_step
+from orch_images.build.contexts import ContextFolder
+from orch_images.build.job import Job, Prepared
+from orch_images.build.progress import Step as Told
+from orch_images.build.runner import Output
+from orch_images.build.state import StageState
+from orch_images.build_errors import BuildError, ContextError, StageStopped, StepFailed
+from orch_images.clock import timestamp
+from orch_images.dockerfile import metadata, parser, stages
+from orch_images.dockerfile.parser import Instruction
+from orch_images.dockerfile.stages import SCRATCH, Stage
+from orch_images.errors import ImageError
+from orch_images.host_platform import parse_platform
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
+from orch_images.model import ImageConfig
+from orch_images.rootfs import DEFAULT_PATH
+from orch_images.step_cache import Step
+from orch_model.platforms import can_run
+
+SIDE_BY_SIDE_MAX = 4
+"""Stages that are built at once."""
+_KEY_VERSION = 3
+_STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
+
+
+def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
+    """Build the stages, given in their order, and return the last one's state; the first failure ends the others.
+
+    Raises:
+        BuildError: a step failed.
+    """
+    if len(needed) == 1:
+        return _StageBuild(job, needed[0]).run()
+    futures: dict[int, Future[StageState]] = {}
+
+    def one(stage: Stage) -> StageState:
+        try:
+            # What a stage needs comes before it in the order, so it runs or has run: this wait ends.
+            for index in sorted(job.plan.sources(stage)):
+                job.finished[index] = futures[index].result()
+            return _StageBuild(job, stage).run()
+        except BaseException:
+            job.stop.set()
+            raise
+
+    with ThreadPoolExecutor(SIDE_BY_SIDE_MAX, thread_name_prefix="stage") as pool:
+        try:
+            for stage in needed:
+                futures[stage.index] = pool.submit(one, stage)
+            done, _ = concurrent.futures.wait(futures.values(), return_when=concurrent.futures.FIRST_EXCEPTION)
+            failed = [error for future in done if (error := future.exception())]
+            concurrent.futures.wait(futures.values())
+        except BaseException:
+            job.stop.set()
+            raise
+    if failed:
+        raise min(failed, key=lambda error: isinstance(error, StageStopped))
+    return futures[needed[-1].index].result()
+
+
+@dataclass(frozen=True, slots=True)
+class _Position:
+    """Where a step stands, for the progress: `[build 2/4] `."""
+
+    label: str
+    number: int
+    total: int
+
+    def __str__(self) -> str:
+        return f"[{self.label}{self.number}/{self.total}]"
+
+
+class _StageBuild:
+    """One stage while it is built."""
+
+    def __init__(self, job: Job, stage: Stage) -> None:
+        self._job = job
+        self._stage = stage
+        self._label = f"{stage.label} " if len(job.plan.stages) > 1 else ""
+
+    def run(self) -> StageState:
+        """Do all instructions, those that the base image asks for first."""
+        stage = self._stage
+        own = sum(item.keyword in _STEP_KEYWORDS for item in stage.instructions)
+        told = self._job.log.begin(f"{_Position(self._label, 1, 1 + own)} {stage.text}")
+        with self._failing(told, stage.line):
+            state, triggers = self._base()
+        told.done()
+        total = 1 + own + sum(item.keyword in _STEP_KEYWORDS for item in triggers)
+        number = 1
+        for item in (*triggers, *stage.instructions):
+            if self._job.stop.is_set():
+                raise StageStopped("another step of the build had failed")
+            if item.keyword in _STEP_KEYWORDS:
+                number += 1
+                told = self._job.log.begin(f"{_Position(self._label, number, total)} {item.text}")
+                with self._failing(told, item.line):
+                    state = self._step(state, item, told)
+            else:
+                with self._failing(None, item.line):
+                    state = self._setting(state, item)
+        return state
+
+    @contextlib.contextmanager
+    def _failing(self, told: Told | None, line: int) -> Iterator[None]:
+        """Put the Dockerfile's line before errors that do not name it, and tell the progress."""
+        try:
+            yield
+        except (BuildError, ImageError) as error:
+            final: Exception = error
+            if isinstance(error, ContextError | ImageError) or type(error) is BuildError:
+                final = BuildError(f"{self._job.plan.dockerfile.file}:{line}: {error}")
+            if self._job.stop.is_set() and not isinstance(error, StepFailed):
+                final = StageStopped(str(final))
+            if told:
+                told.failed(str(final))
+            if final is error:
+                raise
+            raise final from error
+
+    def _base(self) -> tuple[StageState, tuple[Instruction, ...]]:
+        """What the stage begins from, and the instructions that ONBUILD left there."""
+        base = self._stage.base
+        platform = parse_platform(self._stage.platform or self._job.platform)
+        empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
+        if base == SCRATCH:
+            return StageState(empty), ()
+        given = self._job.named.get(base[1:]) if base.startswith("@") else None
+        if isinstance(given, ContextFolder):
+            state = StageState(empty)
+            return state, parser.parse_triggers((f"COPY --from={base[1:]} / /",), image=base[1:])
+        base = given or base
+        if base.startswith("#"):
+            state = replace(self._job.finished[int(base[1:])], args={}, sets_cmd=False)
+        else:
+            image = self._job.image(base, self._stage.platform)
+            document = self._job.store.document(image)
+            state = StageState(
+                document.config, image.diff_ids, image.chain_ids, document.history, created=document.created
+            )
+        triggers = parser.parse_triggers(state.config.on_build, image=base) if state.config.on_build else ()
+        return replace(state, config=replace(state.config, on_build=())), triggers
+
+    # ---- instructions that set something --------------------------------------------------------
+
+    def _setting(self, state: StageState, item: Instruction) -> StageState:
+        plan = self._job.plan
+        if item.keyword == "ARG":
+            args = dict(state.args)
+            given = self._job.build_args
+            stages.declare_args(item, args, given, plan.global_args, plan.dockerfile, environment=state.environment)
+            return replace(state, args=args)
+        if item.keyword == "ONBUILD":
+            bodies = "".join(f"\n{document.body}{document.name}" for document in item.heredocs)
+            on_build = (*state.config.on_build, item.args[0] + bodies)
+            return replace(state, config=replace(state.config, on_build=on_build)).with_history(item.text)
+        config = metadata.apply(
+            state.config,
+            item,
+            state.variables,
+            escape=plan.dockerfile.escape,
+            fail=lambda message: plan.dockerfile.error(item.line, message),
+        )
+        if item.keyword == "ENV":
+            names = {self._job.expanded(state, item, word) for word in item.args[::2]}
+            state = replace(state, args={name: value for name, value in state.args.items() if name not in names})
+        if item.keyword == "ENTRYPOINT" and not state.sets_cmd:
+            config = replace(config, cmd=None)
+        sets_cmd = state.sets_cmd or item.keyword == "CMD"
+        return replace(state, config=config, sets_cmd=sets_cmd).with_history(item.text)
+
+    # ---- the steps ------------------------------------------------------------------------------
+
+    def _step(self, state: StageState, item: Instruction, told: Told) -> StageState:
+        prepared: Prepared | None
+        if item.keyword == "WORKDIR":
+            state, prepared = self._workdir(state, item)
+        elif item.keyword == "RUN":
+            if not can_run(parse_platform().architecture, state.config.architecture):
+                told.output(
+                    f"this node cannot run {state.config.platform} programs without an emulator (qemu-user-static); "
+                    "if the step fails, install one or cross-compile in a stage FROM --platform=$BUILDPLATFORM"
+                )
+            prepared = run_step.prepare(self._job, self._stage, state, item)
+        else:
+            prepared = copy_step.prepare(self._job, self._stage, state, item)
+        if prepared is None:
+            told.done()
+            return state.with_history(item.text)
+        return self._layer(state, prepared, item.text, told)
+
+    def _layer(self, state: StageState, prepared: Prepared, text: str, told: Told) -> StageState:
+        store, epoch_s = self._job.store, self._job.epoch_s
+        record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
+        if epoch_s is not None:
+            record["epoch"] = epoch_s
+        if store.scope.prefix:  # secrets, proxies and cache mounts shape a layer without being part of its key
+            record["scope"] = store.scope.prefix
+        key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
+        used_ns = next(self._job.uses_ns)
+        is_new = self._job.no_cache or self._stage.name in self._job.no_cache_stages
+        known = None if is_new else store.steps.get(key, used_ns) or self._job.learned_steps.get(key)
+        if known and (not known.diff_id or store.layers.get(known.chain_id)):
+            told.cached()
+            return state.with_step(known, text, key)
+        lower = self._job.lower_dirs(state)
+        folder = store.layers.stage()
+        try:
+            upper = folder / "diff"
+            upper.mkdir()
+            _like(upper, lower[0])
+            prepared.write(folder, lower, told.output)
+            created = timestamp()
+            if epoch_s is not None:
+                reproducible.set_times(upper, epoch_s, all_of_them=prepared.has_client_times)
+                created = reproducible.rfc3339(epoch_s)
+            if any(upper.iterdir()):
+                layer = store.layers.adopt(upper, state.parent_chain, state.chain_ids)
+                step = Step(layer.chain_id, layer.diff_id, created)
+            else:
+                step = Step(state.parent_chain or "", "", created)
+        finally:
+            files.remove_tree(folder)
+        store.steps.put(key, step, used_ns)
+        told.done()
+        return state.with_step(step, text, key)
+
+    def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, Prepared | None]:
+        given = self._job.expanded(state, item, item.args[0])
+        path = posixpath.normpath(posixpath.join("/", state.config.working_dir, given))
+        state = replace(state, config=replace(state.config, working_dir=path))
+        tree = MergedTree(self._job.lower_dirs(state))
+        if tree.lookup(path):
+            return state, None
+        owner = (0, 0)
+        if state.config.user:
+            # It belongs to the user of what follows, as BuildKit has it; to root if the image does not know them.
+            with contextlib.suppress(ContextError):
+                owner = copying.owner(state.config.user, tree)
+
+        def write(folder: Path, lower: tuple[str, ...], _output: Output) -> None:
+            LayerWriter(str(folder / "diff"), lower).make_directory(path, Attributes(*owner))
+
+        return state, Prepared({"step": "WORKDIR", "path": path, "owner": owner}, write)
+
+
+def _like(upper: Path, lower: str) -> None:
+    """Give the step's folder the owner and mode of the root below: overlayfs shows the upper one's."""
+    status = Path(lower).stat()
+    upper.chmod(status.st_mode & 0o7777)
+    os.chown(upper, status.st_uid, status.st_gid)

@@ -1,0 +1,78 @@
+"""What a stage has become after each of its instructions."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from orch_images.model import HistoryEntry, ImageConfig
+from orch_images.step_cache import Step
+
+COMMENT = "orch image build"
+"""What history says of each entry, and behind it the key of a step."""
+KEY_CHARACTERS = 64
+
+
+@dataclass(frozen=True, slots=True)
+class StageState:
+    """A stage's image so far; each step returns a new one."""
+
+    config: ImageConfig
+    diff_ids: tuple[str, ...] = ()
+    chain_ids: tuple[str, ...] = ()
+    history: tuple[HistoryEntry, ...] = ()
+    args: Mapping[str, str] = field(default_factory=dict)
+    """Build arguments declared in this stage so far, less those that an ENV after them has set."""
+    created: str = ""
+    """When the last step that changed files was done, RFC 3339."""
+    sets_cmd: bool = False
+    """Whether CMD was given in this stage: an inherited one ends with ENTRYPOINT."""
+
+    @property
+    def parent_chain(self) -> str | None:
+        """The stack of layers so far, None for no layer."""
+        return self.chain_ids[-1] if self.chain_ids else None
+
+    @property
+    def environment(self) -> Mapping[str, str]:
+        """The variables that ENV set, or the base image."""
+        return dict(item.partition("=")[::2] for item in self.config.env)
+
+    @property
+    def variables(self) -> Mapping[str, str]:
+        """What words of instructions and commands see: the environment, and over it arguments declared since."""
+        return {**self.environment, **self.args}
+
+    def with_history(self, text: str) -> "StageState":
+        """The state with a line of history for an instruction that changed no file."""
+        return replace(self, history=(*self.history, _entry(text, self.created, empty_layer=True)))
+
+    def with_step(self, step: Step, text: str, key: str) -> "StageState":
+        """The state with a step's layer on top (if it gave one) and a line of history that names its key."""
+        history = (*self.history, _entry(text, step.created, empty_layer=not step.diff_id, key=key))
+        if not step.diff_id:
+            return replace(self, history=history, created=step.created)
+        return replace(
+            self,
+            diff_ids=(*self.diff_ids, step.diff_id),
+            chain_ids=(*self.chain_ids, step.chain_id),
+            history=history,
+            created=step.created,
+        )
+
+
+def _entry(text: str, created: str, *, empty_layer: bool, key: str = "") -> HistoryEntry:
+    comment = f"{COMMENT} {key}".rstrip()
+    return HistoryEntry(created_by=text, empty_layer=empty_layer, created=created, comment=comment)
+
+
+def steps_of(history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids: Sequence[str]) -> dict[str, Step]:
+    """The steps that made an image, by their keys in the layer cache, as far as its history names them."""
+    found: dict[str, Step] = {}
+    layers = iter(zip(diff_ids, chain_ids, strict=True))
+    diff_id = chain_id = ""
+    for entry in history:
+        if not entry.empty_layer:
+            diff_id, chain_id = next(layers, ("", ""))
+        comment, _, key = entry.comment.rpartition(" ")
+        if comment == COMMENT and len(key) == KEY_CHARACTERS:
+            found[key] = Step(chain_id, "" if entry.empty_layer else diff_id, entry.created)
+    return found

@@ -1,0 +1,212 @@
+"""The stages of a Dockerfile: what each begins from, which ones a target needs, which arguments they see."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from orch_images.build_errors import DockerfileError
+from orch_images.dockerfile import mount_specs
+from orch_images.dockerfile.expand import ExpansionError, expand
+from orch_images.dockerfile.parser import Dockerfile, Instruction
+from orch_images.errors import InvalidReference
+from orch_images.host_platform import parse_platform
+from orch_model.support.decimals import is_decimal
+
+SCRATCH = "scratch"
+STAGES_MAX = 500
+ARGS_MAX = 1000
+"""Of one stage."""
+_PROXY_ARGS = ("HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY")
+PREDEFINED_ARGS = frozenset({*_PROXY_ARGS, *(name.lower() for name in _PROXY_ARGS)})
+"""Build arguments that need no ARG (docker's reference, Predefined ARGs)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """One FROM with what follows it."""
+
+    index: int
+    name: str
+    """As given by AS, in lower case; empty without."""
+    base: str
+    """A stage's number as `#2`, `scratch`, `@` with what the caller gave that name, or the name of an image."""
+    line: int
+    text: str
+    instructions: tuple[Instruction, ...]
+    platform: str = ""
+    """From `FROM --platform`; empty for the platform of the build."""
+
+    @property
+    def label(self) -> str:
+        """How progress names it."""
+        return self.name or f"stage-{self.index}"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """All stages, and the global arguments that stages may take over by ARG."""
+
+    dockerfile: Dockerfile
+    stages: tuple[Stage, ...]
+    global_args: Mapping[str, str]
+    consumed_args: frozenset[str]
+    """Build arguments that some ARG takes."""
+    named: frozenset[str] = frozenset()
+    """Names that the caller has given another meaning: folders and images, before stages and images of that name."""
+
+    def find(self, name: str) -> Stage | None:
+        """A stage by its name or number; a later stage of the same name wins."""
+        return self._find(name, self.stages)
+
+    @staticmethod
+    def _find(name: str, stages: Sequence[Stage]) -> Stage | None:
+        for stage in reversed(stages):
+            if (stage.name and stage.name == name.lower()) or (is_decimal(name) and int(name) == stage.index):
+                return stage
+        return None
+
+    def needed(self, target: str | None) -> tuple[Stage, ...]:
+        """The stages that `target` (the last one if None) is made from, in order, itself at the end.
+
+        Raises:
+            DockerfileError: there is no such stage.
+        """
+        last = self.find(target) if target else self.stages[-1]
+        if last is None:
+            known = ", ".join(stage.label for stage in self.stages)
+            raise DockerfileError(f"there is no stage {target!r}; choose one of {known}", file=self.dockerfile.file)
+        wanted = {last.index}
+        for stage in reversed(self.stages[: last.index + 1]):
+            if stage.index in wanted:
+                wanted |= self.sources(stage)
+        return tuple(stage for stage in self.stages if stage.index in wanted)
+
+    def sources(self, stage: Stage) -> set[int]:
+        """The numbers of the stages that a stage takes something from."""
+        found = {int(stage.base[1:])} if stage.base.startswith("#") else set()
+        for instruction in stage.instructions:
+            for name in (instruction.flags.get("from", ""), *mount_specs.origins(instruction)):
+                source = self.earlier(name, stage)
+                if source:
+                    found.add(source.index)
+        return found
+
+    def earlier(self, name: str, stage: Stage) -> Stage | None:
+        """The stage that `COPY --from=name` within `stage` means, or None if it means an image."""
+        if not name or name.lower() in self.named:
+            return None
+        return self._find(name, self.stages[: stage.index])
+
+
+def platform_args(target: str) -> dict[str, str]:
+    """The arguments that describe the target and this node (docker's reference, Automatic platform ARGs)."""
+    values: dict[str, str] = {}
+    for prefix, platform in (("TARGET", parse_platform(target)), ("BUILD", parse_platform())):
+        values |= {
+            f"{prefix}PLATFORM": str(platform),
+            f"{prefix}OS": platform.os,
+            f"{prefix}ARCH": platform.architecture,
+            f"{prefix}VARIANT": platform.variant,
+        }
+    return values
+
+
+def platform_problem(platform: str) -> str:
+    """Why a value of `--platform` is invalid; empty if it is valid."""
+    try:
+        parse_platform(platform)
+    except InvalidReference as error:
+        return str(error)
+    return ""
+
+
+def plan(
+    dockerfile: Dockerfile, build_args: Mapping[str, str], named: Collection[str] = (), platform: str = ""
+) -> Plan:
+    """Divide a Dockerfile into stages and replace the variables of each FROM; for `named` see `Plan`.
+
+    Raises:
+        DockerfileError: a FROM is wrong.
+    """
+    global_args: dict[str, str] = platform_args(platform)
+    stages: list[Stage] = []
+    position = 0
+    items = dockerfile.instructions
+    while items[position].keyword == "ARG":
+        declare_args(items[position], global_args, build_args, {}, dockerfile)
+        position += 1
+    while position < len(items):
+        if len(stages) == STAGES_MAX:
+            raise dockerfile.error(items[position].line, f"there are more than {STAGES_MAX} stages; divide the file")
+        end = position + 1
+        while end < len(items) and items[end].keyword != "FROM":
+            end += 1
+        rest = items[position + 1 : end]
+        stages.append(_stage(dockerfile, items[position], rest, tuple(stages), global_args, named=named))
+        position = end
+    consumed = {name.partition("=")[0] for item in items if item.keyword == "ARG" for name in item.args}
+    return Plan(dockerfile, tuple(stages), global_args, frozenset(consumed), frozenset(named))
+
+
+def declare_args(
+    instruction: Instruction,
+    args: dict[str, str],
+    build_args: Mapping[str, str],
+    global_args: Mapping[str, str],
+    dockerfile: Dockerfile,
+    *,
+    environment: Mapping[str, str] | None = None,
+) -> None:
+    """Add what an ARG declares to `args`: the caller's value, else its default, else the global one of that name.
+
+    A default may name variables of `environment` and, over them, arguments before it.
+
+    Raises:
+        DockerfileError: a name or default is malformed.
+    """
+    if not instruction.args:
+        raise dockerfile.error(instruction.line, "ARG has no name; write ARG name or ARG name=default")
+    for word in instruction.args:
+        name, equals, default = word.partition("=")
+        if not name.isidentifier() or not name.isascii():
+            raise dockerfile.error(instruction.line, f"ARG: {name!r} is not a name; use letters, digits, underscores")
+        if name in build_args:
+            args[name] = build_args[name]
+        elif equals:
+            try:
+                args[name] = expand(default, {**(environment or {}), **args}, escape=dockerfile.escape)
+            except ExpansionError as error:
+                raise dockerfile.error(instruction.line, f"ARG {name}: {error}") from error
+        elif name in global_args:
+            args[name] = global_args[name]
+        if len(args) > ARGS_MAX:
+            raise dockerfile.error(instruction.line, f"there are more than {ARGS_MAX} arguments")
+
+
+def _stage(
+    dockerfile: Dockerfile,
+    first: Instruction,
+    rest: tuple[Instruction, ...],
+    earlier: tuple[Stage, ...],
+    global_args: Mapping[str, str],
+    *,
+    named: Collection[str],
+) -> Stage:
+    try:
+        base = expand(first.args[0], global_args, escape=dockerfile.escape)
+        platform = expand(first.flags.get("platform", ""), global_args, escape=dockerfile.escape)
+    except ExpansionError as error:
+        raise dockerfile.error(first.line, f"FROM: {error}") from error
+    if problem := platform_problem(platform):
+        raise dockerfile.error(first.line, f"FROM --platform: {problem}")
+    if not base:
+        raise dockerfile.error(first.line, f"FROM {first.args[0]} names no image; give the ARG a value")
+    name = first.args[2].lower() if len(first.args) == 3 else ""
+    if name and (not name[0].isalpha() or not name.replace("-", "a").replace("_", "a").replace(".", "a").isalnum()):
+        raise dockerfile.error(first.line, f"FROM ... AS {name}: a stage's name begins with a letter; rename it")
+    if base.lower() in named:
+        return Stage(len(earlier), name, f"@{base.lower()}", first.line, first.text, rest, platform)
+    for stage in reversed(earlier):
+        if stage.name == base.lower() and stage.name:
+            base = f"#{stage.index}"
+            break
+    return Stage(len(earlier), name, base, first.line, first.text, rest, platform)

@@ -1,0 +1,73 @@
+"""The platform of this node, and the platforms that a request for an image accepts."""
+
+import functools
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from orch_images.errors import InvalidReference
+from orch_images.model import ImageConfig
+from orch_model.platforms import ImagePlatform, normal_architecture
+
+#: Requests an image that every node of this architecture runs, whatever its CPU. Builds start from such images.
+PORTABLE = "local"
+#: The flags in /proc/cpuinfo that each variant adds (x86-64 psABI, "Micro-architecture levels"; Linux, elf_hwcaps.rst).
+_LEVELS = {
+    "amd64": {
+        "v2": "cx16 lahf_lm popcnt pni sse4_1 sse4_2 ssse3",
+        "v3": "avx avx2 bmi1 bmi2 f16c fma abm movbe xsave",
+        "v4": "avx512f avx512bw avx512cd avx512dq avx512vl",
+    },
+    "arm64": {"v8.1": "atomics asimdrdm crc32", "v8.2": "dcpop", "v9": "sve2"},
+}
+_FLAGS = re.compile(r"^(?:flags|Features)\s*:(.*)", re.MULTILINE)
+
+
+def detect(machine: str, cpuinfo: str) -> ImagePlatform:
+    """The best platform that a CPU supports, from `uname -m` and the text of /proc/cpuinfo."""
+    match = _FLAGS.search(cpuinfo)
+    flags = set(match[1].split()) if match else set()
+    best = ""
+    for variant, needed in _LEVELS.get(normal_architecture(machine), {}).items():
+        if not flags.issuperset(needed.split()):
+            break
+        best = variant
+    return ImagePlatform.of("linux", machine, best)
+
+
+@functools.cache
+def host_platform() -> ImagePlatform:
+    """The best platform that this node's CPU supports."""
+    return detect(os.uname().machine, Path("/proc/cpuinfo").read_text(errors="replace"))
+
+
+def parse_platform(text: str = "") -> ImagePlatform:
+    """The platform that `--platform` names. The default is this node's, without optional CPU features.
+
+    Raises:
+        InvalidReference: the text is not a platform.
+    """
+    if text.lower() in ("", PORTABLE, "linux"):
+        return ImagePlatform.of("linux", os.uname().machine)
+    try:
+        return ImagePlatform.parse(text)
+    except ValueError as error:
+        raise InvalidReference(str(error)) from error
+
+
+def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
+    """The platforms that satisfy a request, best first. Without a request, these are all that this node runs.
+
+    Raises:
+        InvalidReference: the request is not a platform.
+    """
+    if requested == PORTABLE:
+        return parse_platform().runnable()
+    return parse_platform(requested).with_older_variants() if requested else host_platform().runnable()
+
+
+def is_accepted(config: ImageConfig, accepted: Sequence[ImagePlatform]) -> bool:
+    """Whether an image has one of the architectures. Variants do not count, because many configs omit them."""
+    found = ImagePlatform.of(config.os, config.architecture)
+    return any(found.os == one.os and found.architecture in ("", one.architecture) for one in accepted)

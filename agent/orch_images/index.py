@@ -1,0 +1,114 @@
+"""The table of images and their names: one file, replaced as a whole."""
+
+import json
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from orch_images.errors import StoreCorrupt
+from orch_model.support.damage import report_damage
+from orch_model.support.state_files import write_file
+
+_VERSION = 1
+_BACKUP_SUFFIX = ".backup"
+
+
+@dataclass(frozen=True, slots=True)
+class IndexEntry:
+    """One image in the table."""
+
+    id: str
+    chain_ids: tuple[str, ...]
+    size_bytes: int
+    manifest_digest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Index:
+    """The whole table: images by id, ids by canonical reference."""
+
+    images: Mapping[str, IndexEntry] = field(default_factory=dict)
+    references: Mapping[str, str] = field(default_factory=dict)
+    #: When each reference was last assigned, in Unix milliseconds. Tables of older versions have no times.
+    tagged_at: Mapping[str, int] = field(default_factory=dict)
+
+    def names_of(self, image_id: str) -> tuple[str, ...]:
+        """Canonical references that name an image, sorted."""
+        return tuple(sorted(name for name, target in self.references.items() if target == image_id))
+
+    def with_image(self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int) -> "Index":
+        """The table with an image added and names pointed at it at the given time."""
+        return Index(
+            {**self.images, entry.id: entry},
+            {**self.references, **dict.fromkeys(names, entry.id)},
+            {**self.tagged_at, **dict.fromkeys(names, tagged_at_unix_ms)},
+        )
+
+    def next_tag_time(self, names: tuple[str, ...]) -> int:
+        """The current Unix time in milliseconds, but always after the names' last assignment: clocks differ."""
+        return max([time.time_ns() // 1_000_000, *(self.tagged_at.get(name, 0) + 1 for name in names)])
+
+    def without_names(self, names: tuple[str, ...]) -> "Index":
+        """The table without some names; their images stay."""
+        return replace(self, references={name: target for name, target in self.references.items() if name not in names})
+
+    def without_image(self, image_id: str) -> "Index":
+        """The table without an image and its names."""
+        return Index(
+            {key: entry for key, entry in self.images.items() if key != image_id},
+            {name: target for name, target in self.references.items() if target != image_id},
+            self.tagged_at,
+        )
+
+
+def read(path: Path, rebuild: Callable[[], Index]) -> Index:
+    """Reads the table; a missing file is an empty one. Falls back to the backup copy, then to `rebuild`.
+
+    Raises:
+        StoreCorrupt: the table was written by a newer version.
+    """
+    if not path.exists():
+        return Index()
+    if table := _parse(path):
+        return table
+    if table := _parse(path.with_suffix(_BACKUP_SUFFIX)):
+        report_damage(path, "its backup copy is used")
+        return table
+    report_damage(path, "images have lost their names; tag, pull or load them again")
+    return rebuild()
+
+
+def _parse(path: Path) -> Index | None:
+    try:
+        raw = json.loads(path.read_bytes())
+        if raw["version"] != _VERSION:
+            raise StoreCorrupt(f"{path} has version {raw['version']}, this orch reads {_VERSION}; use the newer orch")
+        images = {
+            image_id: IndexEntry(image_id, tuple(item["chain_ids"]), item["size_bytes"], item["manifest_digest"])
+            for image_id, item in raw["images"].items()
+        }
+        references = {name: images[image_id].id for name, image_id in raw["references"].items()}
+        return Index(images, references, dict(raw.get("tagged_at", {})))
+    except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def write(path: Path, index: Index, *, durable: bool) -> None:
+    """Replace the table."""
+    raw = {
+        "version": _VERSION,
+        "images": {
+            entry.id: {
+                "chain_ids": list(entry.chain_ids),
+                "size_bytes": entry.size_bytes,
+                "manifest_digest": entry.manifest_digest,
+            }
+            for entry in index.images.values()
+        },
+        "references": dict(index.references),
+        "tagged_at": {name: at for name, at in index.tagged_at.items() if name in index.references},
+    }
+    content = json.dumps(raw, indent=1, sort_keys=True).encode()
+    write_file(path.with_suffix(_BACKUP_SUFFIX), content, durable=False)  # only read if the synced file is damaged
+    write_file(path, content, durable=durable)

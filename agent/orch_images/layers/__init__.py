@@ -1,0 +1,1 @@
+"""Image layers on disk: unpacking, packing, stacking and writable snapshots."""

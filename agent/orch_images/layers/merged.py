@@ -1,0 +1,370 @@
+"""Looks at stacked layers as overlayfs would show them, without mounting anything; and writes into the topmost.
+
+COPY between build stages, ownership by name, and the first content of volumes need to read an image's files. A mount
+for that would leak when the process is killed. Links are resolved within the stack, never on the host: a folder of a
+layer is entered only after it was found to be a real folder there (overlayfs documentation, sections Upper and Lower,
+whiteouts and opaque directories).
+"""
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from orch_images.errors import ArchiveRefused, ImageError
+from orch_images.layers import xattrs
+from orch_images.layers.safe_path import OPAQUE_XATTR, Beneath, is_whiteout
+
+_LINKS_MAX = 40  # as the kernel's own bound on links in one path
+#: Components of all link targets in one path. Each costs a lookup, for every entry of an archive.
+_LINK_STEPS_MAX = 512
+
+
+class PathProblem(ImageError):  # noqa: N818 - named for the condition, as the tree in errors.py
+    """Raised for a path within the stack that loops, or leads through something that is no folder."""
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """One file or folder of the stack, as it appears from above."""
+
+    path: str
+    """Within the stack, from the root, without links: `/` or `/a/b`."""
+    status: os.stat_result
+    source: str
+    """Where the topmost copy lies on the host."""
+    folders: tuple[str, ...] = ()
+    """For a folder, those on the host whose content is merged, topmost first."""
+
+    @property
+    def is_directory(self) -> bool:
+        """Whether it is a folder."""
+        return stat.S_ISDIR(self.status.st_mode)
+
+    @property
+    def is_symlink(self) -> bool:
+        """Whether it is a symbolic link."""
+        return stat.S_ISLNK(self.status.st_mode)
+
+    @property
+    def is_special(self) -> bool:
+        """Whether it is a device node or a socket. Copies skip these."""
+        return stat.S_IFMT(self.status.st_mode) in (stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
+
+
+class MergedTree:
+    """A stack of layer folders, topmost first."""
+
+    def __init__(self, layers: Sequence[str]) -> None:
+        """Look at `layers`, each an absolute path of a folder on the host."""
+        self._layers = tuple(layers)
+
+    def root(self) -> Node:
+        """The stack's root folder."""
+        return Node("/", os.lstat(self._layers[0]), self._layers[0], self._layers)
+
+    def lookup(self, path: str, *, follow: bool = True) -> Node | None:
+        """What stands at `path`; links on the way are followed, a link at the end if `follow`.
+
+        Raises:
+            PathProblem: there are too many links, or a file stands where a folder is needed.
+        """
+        node, missing = self._walk(path, follow=follow)
+        return None if missing else node
+
+    def resolve(self, path: str) -> str:
+        """The path without links; parts that do not exist stay as they are.
+
+        Raises:
+            PathProblem: as `lookup`.
+        """
+        node, missing = self._walk(path, follow=True)
+        return "/".join((node.path.rstrip("/"), *missing)) or "/"
+
+    def children(self, folder: Node) -> tuple[Node, ...]:
+        """The content of a folder, sorted by name."""
+        names: set[str] = set()
+        for directory in folder.folders:
+            with os.scandir(directory) as entries:
+                names.update(entry.name for entry in entries)
+        found = (self.child(folder, name) for name in sorted(names))
+        return tuple(node for node in found if node)
+
+    def walk(self, top: Node) -> Iterator[Node]:
+        """Everything below a folder (not itself), parents first, sorted by name in each folder."""
+        pending = list(reversed(self.children(top)))
+        while pending:
+            node = pending.pop()
+            yield node
+            if node.is_directory:
+                pending += reversed(self.children(node))
+
+    def _walk(self, path: str, *, follow: bool) -> tuple[Node, list[str]]:
+        """The last node that exists and the components beyond it."""
+        pending = [part for part in reversed(path.split("/")) if part not in ("", ".")]
+        trail = [self.root()]
+        links = link_steps = 0
+        while pending:
+            part = pending.pop()
+            if part == "..":
+                trail = trail[:-1] or trail
+                continue
+            node = self.child(trail[-1], part)
+            if node is None:
+                missing = [part]
+                while pending and missing:
+                    rest = pending.pop()
+                    missing = missing[:-1] if rest == ".." else [*missing, rest]
+                if missing:
+                    return trail[-1], missing
+                continue
+            if node.is_symlink and (pending or follow):
+                links += 1
+                if links > _LINKS_MAX:
+                    raise PathProblem(f"{path} has too many links; one of them probably points to itself")
+                target = str(os.readlink(node.source))  # noqa: PTH115 - a path within the stack, not of the host
+                link_steps += target.count("/") + 1
+                if link_steps > _LINK_STEPS_MAX:
+                    raise PathProblem(f"the links in {path} have more than {_LINK_STEPS_MAX} components; shorten them")
+                trail = trail[:1] if target.startswith("/") else trail
+                pending += [step for step in reversed(target.split("/")) if step not in ("", ".")]
+                continue
+            if pending and not node.is_directory:
+                raise PathProblem(f"{path} leads through {node.path}, which is a file; check the path")
+            trail.append(node)
+        return trail[-1], []
+
+    @staticmethod
+    def child(folder: Node, name: str) -> Node | None:
+        """What a folder has under a name; a link is itself."""
+        path = f"{folder.path.rstrip('/')}/{name}"
+        top: os.stat_result | None = None
+        merged: list[str] = []
+        for directory in folder.folders:
+            candidate = f"{directory}/{name}"
+            try:
+                status = os.lstat(candidate)
+            except FileNotFoundError:
+                continue
+            if is_whiteout(status):
+                break
+            if not stat.S_ISDIR(status.st_mode):
+                if top is None:
+                    return Node(path, status, candidate)
+                break
+            top = top or status
+            merged.append(candidate)
+            if _is_opaque(candidate):
+                break
+        return Node(path, top, merged[0], tuple(merged)) if top else None
+
+
+@dataclass(frozen=True, slots=True)
+class Attributes:
+    """What a copied file gets instead of its source's; None keeps the source's."""
+
+    uid: int | None = None
+    gid: int | None = None
+    mode: int | Callable[[int], int] | None = None
+    """The permission bits, or what makes them of a file's mode."""
+
+    def mode_of(self, mode: int) -> int:
+        """The permission bits of a copy, for its source's whole mode."""
+        if self.mode is None:
+            return stat.S_IMODE(mode)
+        return self.mode if isinstance(self.mode, int) else self.mode(mode)
+
+
+class LayerWriter:
+    """Writes into an upper folder so that it changes the stack as a program in the container would."""
+
+    def __init__(self, upper: str, lower: Sequence[str]) -> None:
+        """Write into `upper`, an existing folder above `lower` (topmost first)."""
+        self._upper = upper
+        self.tree = MergedTree((upper, *lower))
+        #: The last folder that something was put into, as it was named: a folder's files come one after the other. It
+        #: stays true, as a link on the way there is only replaced by putting something into another folder.
+        self._last: tuple[str, Node] | None = None
+
+    def forget_paths(self) -> None:
+        """Drop cached paths. Call this after other code has written into the upper directory: links may differ."""
+        self._last = None
+
+    def make_directory(self, path: str, attributes: Attributes) -> str:
+        """Make a folder and its missing parents (mode 0755 unless told); returns its path without links.
+
+        Raises:
+            PathProblem: a file stands in the way.
+        """
+        resolved = self.tree.resolve(path)
+        node = self.tree.lookup(resolved)
+        if node and not node.is_directory:
+            raise PathProblem(f"{path} is a file, where a folder is needed; choose another destination")
+        parts = [part for part in resolved.split("/") if part]
+        for depth in range(1, len(parts) + 1):
+            self._materialise("/" + "/".join(parts[:depth]), attributes)
+        return resolved
+
+    def copy(self, node: Node, path: str, attributes: Attributes) -> None:
+        """Put a copy of a file, link or folder's own entry at `path`; a folder there is merged with.
+
+        Raises:
+            PathProblem: a folder would replace a file, or a file a folder.
+        """
+        if node.is_special:
+            return
+        path, present = self._place(path, attributes)
+        if node.is_directory:
+            present = self.tree.lookup(path)
+            if present and not present.is_directory:
+                raise PathProblem(f"{path} is a file, and a folder is to be copied there; choose another destination")
+            target = self.make_directory(path, Attributes())
+            copy_attributes(self._upper + target, node, attributes)
+            return
+        if present and present.is_directory:
+            raise PathProblem(f"{path} is a folder, and a file is to be copied there; choose another destination")
+        target = self._upper + path
+        self._clear(target)
+        _create_copy(node, target)
+        copy_attributes(target, node, attributes)
+
+    def write_file(self, path: str, content: bytes, attributes: Attributes) -> None:
+        """Write a file of the given content (mode 0644 unless told), replacing a file at `path`."""
+        path, present = self._place(path, attributes)
+        if present and present.is_directory:
+            raise PathProblem(f"{path} is a folder, and a file is to be written there; choose another destination")
+        target = self._upper + path
+        self._clear(target)
+        descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+            os.fchown(file.fileno(), attributes.uid or 0, attributes.gid or 0)
+            os.fchmod(file.fileno(), attributes.mode_of(stat.S_IFREG | 0o644))
+
+    def _place(self, path: str, attributes: Attributes) -> tuple[str, Node | None]:
+        """Make the folder that `path` is in; returns the path without links before its last part, and what is there."""
+        folder, _, name = path.rpartition("/")
+        if self._last is None or self._last[0] != folder:
+            parent = self.make_directory(folder or "/", Attributes(uid=attributes.uid, gid=attributes.gid))
+            node = self.tree.lookup(parent)
+            assert node is not None, "it was just made"
+            self._last = (folder, node)
+        parent_node = self._last[1]
+        return f"{parent_node.path.rstrip('/')}/{name}", self.tree.child(parent_node, name)
+
+    @staticmethod
+    def _clear(target: str) -> None:
+        """Make room for a file of the upper layer."""
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(target)  # noqa: PTH108 - paths here are strings beneath the upper folder throughout
+
+    def _materialise(self, path: str, attributes: Attributes) -> None:
+        """Make sure that the folder `path`, free of links, exists in the upper layer, like its lower self if any."""
+        target = self._upper + path
+        node = self.tree.lookup(path, follow=False)
+        if node and node.source == target:
+            return
+        hides = os.path.lexists(target)  # a whiteout: what was below stays deleted
+        if hides:
+            os.unlink(target)  # noqa: PTH108
+        os.mkdir(target, 0o755)  # noqa: PTH102
+        if hides:
+            os.setxattr(target, OPAQUE_XATTR, b"y")
+        if node:
+            copy_attributes(target, node, Attributes())
+        else:
+            os.chown(target, attributes.uid or 0, attributes.gid or 0)
+            os.chmod(target, attributes.mode_of(stat.S_IFDIR | 0o755))  # noqa: PTH101
+
+
+def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
+    """Copy the content of the directory `top` into a directory that containers may change at the same time.
+
+    Unlike `LayerWriter`, this goes through descriptors and follows no link in `target`. Existing files are kept.
+
+    Raises:
+        PathProblem: something replaced an entry during the copy.
+    """
+    with Beneath(target) as beneath:
+        for node in tree.walk(top):
+            if node.is_special:
+                continue
+            *parents, name = node.path.removeprefix(top.path).lstrip("/").split("/")
+            replaced = PathProblem(f"the copy of {node.path} was replaced by another program; set volume.nocopy")
+            try:
+                place = f"/proc/self/fd/{beneath.directory(tuple(parents), create=False)}/{name}"
+                _create_copy(node, place)
+                created = os.open(place, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+            except FileExistsError:
+                continue
+            except (ArchiveRefused, FileNotFoundError) as error:
+                raise replaced from error
+            try:
+                if stat.S_IFMT(os.fstat(created).st_mode) != stat.S_IFMT(node.status.st_mode):
+                    raise replaced
+                # This path ends at the descriptor's own inode, even if that is a link.
+                copy_attributes(f"/proc/self/fd/{created}", node, Attributes(), follow=True)
+            finally:
+                os.close(created)
+
+
+def _create_copy(node: Node, target: str) -> None:
+    """Create `target`, which must not exist, like `node` but without attributes or children."""
+    if node.is_directory:
+        os.mkdir(target, 0o755)  # noqa: PTH102
+    elif node.is_symlink:
+        os.symlink(os.readlink(node.source), target)  # noqa: PTH115, PTH211
+    elif stat.S_ISREG(node.status.st_mode):
+        _copy_content(node.source, target)
+    else:
+        os.mkfifo(target)
+
+
+def copy_attributes(target: str, node: Node, attributes: Attributes, *, follow: bool = False) -> None:
+    """Give `target` the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them."""
+    status = node.status
+    uid = status.st_uid if attributes.uid is None else attributes.uid
+    gid = status.st_gid if attributes.gid is None else attributes.gid
+    os.chown(target, uid, gid, follow_symlinks=follow)
+    if not node.is_symlink:
+        os.chmod(target, attributes.mode_of(status.st_mode))  # noqa: PTH101
+    for name in os.listxattr(node.source, follow_symlinks=False):
+        if xattrs.is_kept(name):
+            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False), follow_symlinks=follow)
+    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
+
+
+def _is_opaque(folder: str) -> bool:
+    try:
+        return os.getxattr(folder, OPAQUE_XATTR, follow_symlinks=False) == b"y"
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.ENOTSUP):
+            return False
+        raise
+
+
+def _copy_content(source: str, target: str) -> None:
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+    reader = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    with os.fdopen(reader, "rb") as source_file, os.fdopen(os.open(target, flags, 0o600), "wb") as target_file:
+        for start, end in _data_ranges(source_file.fileno()):
+            position = os.lseek(target_file.fileno(), start, os.SEEK_SET)
+            while position < end and (sent := os.sendfile(target_file.fileno(), reader, position, end - position)):
+                position += sent
+        os.ftruncate(target_file.fileno(), os.fstat(reader).st_size)
+
+
+def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
+    """The start and end of each part of a file that is not a hole."""
+    end = 0
+    while True:
+        try:
+            start = os.lseek(descriptor, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        end = os.lseek(descriptor, start, os.SEEK_HOLE)
+        yield start, end

@@ -1,0 +1,171 @@
+"""What a layer's tar was besides the contents of its files, so that its very bytes can be written again.
+
+The store keeps layers unpacked, and tools differ in how they write headers, order, padding and ends. All that stands,
+compressed, in a file beside the unpacked ones, with a mark wherever a file's content belongs. A file that a later entry
+of the same tar replaced is kept aside, as its content is part of the bytes too.
+
+Form: gzip of frames. Each is the lengths of its three parts (`_FRAME`), bytes as they came, the path of a file
+below the layer's folder, and how many bytes that file contributes; without a path it contributes none. A sparse file
+has one frame per extent: its path is followed by a NUL and the extent's offset in decimal.
+"""
+
+import bisect
+import gzip
+import hashlib
+import os
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from orch_images import files
+from orch_images.digests import CHUNK_BYTES
+from orch_images.errors import ArchiveRefused, StoreCorrupt
+from orch_images.layers.safe_path import Beneath
+
+RECORD_BYTES_MAX = 256 * 1024 * 1024
+"""A larger record is given up: the layer can be used, and not be written again. A million entries need some 50 MiB."""
+_RECORD = "tar.record"
+_REPLACED = "replaced"
+_FRAME = struct.Struct(">IHQ")
+_RAW_BYTES = 64 * 1024
+_GZIP_WINDOW = 31  # zlib: 15 bits, and a gzip header
+_LEVEL = 1  # headers repeat themselves: the highest level saves a fifth more and takes several times as long
+
+Write = Callable[[bytes], object]
+
+
+class TarRecorder:
+    """Writes the record of one tar while it is unpacked; see `tarstream` and `extract` for who tells it what."""
+
+    def __init__(self, folder: Path, at_most_bytes: int = RECORD_BYTES_MAX) -> None:
+        """Keep the record in the layer's own folder, beside its files."""
+        self._path = folder / _RECORD
+        self._replaced = folder / _REPLACED
+        self._file = self._path.open("xb")
+        self._squeeze = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
+        self._left_bytes = at_most_bytes
+        self._raw = bytearray()
+        self._contents = 0
+
+    def raw(self, data: bytes) -> None:
+        """Bytes of the tar that are no file's content."""
+        self._raw += data
+        while len(self._raw) >= _RAW_BYTES:
+            self._frame(bytes(self._raw[:_RAW_BYTES]), b"", 0)
+            del self._raw[:_RAW_BYTES]
+
+    def content(self, parts: tuple[str, ...], size_bytes: int, offset: int = 0) -> None:
+        """Record that the next `size_bytes` of the tar are in the file `parts`, starting at `offset`."""
+        if size_bytes:
+            location = "/".join(parts) + (f"\0{offset}" if offset else "")
+            self._frame(bytes(self._raw), os.fsencode(location), size_bytes)
+            self._raw.clear()
+            self._contents += 1
+
+    def keep_replaced(self, parent: int, name: str, parts: tuple[str, ...]) -> None:
+        """Move a file out of the way of a later entry of the same name."""
+        self._replaced.mkdir(mode=0o700, exist_ok=True)
+        aside = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._contents}"
+        if aside.exists():  # no content was written since: this one is a link, and what matters is aside already
+            os.unlink(name, dir_fd=parent)
+        else:
+            os.rename(name, aside, src_dir_fd=parent)
+
+    def finish(self) -> None:
+        """End the record; one that became too large is removed."""
+        self._frame(bytes(self._raw), b"", 0)
+        self._write(self._squeeze.flush())
+        self._file.close()
+        if self._left_bytes < 0:
+            self._path.unlink()
+            files.remove_tree(self._replaced)
+
+    def close(self) -> None:
+        """Let go of the file, whatever has become of it."""
+        self._file.close()
+
+    def _frame(self, raw: bytes, path: bytes, size_bytes: int) -> None:
+        self._write(self._squeeze.compress(_FRAME.pack(len(raw), len(path), size_bytes) + raw + path))
+
+    def _write(self, data: bytes) -> None:
+        self._left_bytes -= len(data)
+        if self._left_bytes >= 0:
+            self._file.write(data)
+
+
+def is_recorded(folder: Path) -> bool:
+    """Whether a layer's folder has the record of its tar."""
+    return (folder / _RECORD).exists()
+
+
+def write_recorded(folder: Path, tree: Path, write: Write) -> None:
+    """Send the tar that a layer came in to `write`, in pieces; who gets it checks the digest.
+
+    Raises:
+        StoreCorrupt: the record or a file is not as it was left.
+    """
+    replaced = _replaced_files(folder / _REPLACED)
+    contents = 0
+    try:
+        with Beneath(str(tree)) as beneath:
+            for raw, location, size_bytes in _frames(folder / _RECORD):
+                write(raw)
+                path, _, offset = location.partition(b"\0")
+                if not path:
+                    continue
+                key = _key(path)
+                moments = replaced.get(key, ())
+                # What was moved away after this content had been written is what it was written to.
+                place = bisect.bisect_right(moments, contents)
+                if place < len(moments):
+                    descriptor = os.open(folder / _REPLACED / f"{key}.{moments[place]}", os.O_RDONLY | os.O_CLOEXEC)
+                else:
+                    *parents, name = os.fsdecode(path).split("/")
+                    parent = beneath.directory(tuple(parents), create=False)
+                    descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+                with os.fdopen(descriptor, "rb", buffering=0) as file:
+                    file.seek(int(offset or 0))
+                    _pass_on(file.read, size_bytes, write)
+                contents += 1
+    except (zlib.error, gzip.BadGzipFile, EOFError, FileNotFoundError, ArchiveRefused) as error:
+        raise StoreCorrupt(
+            f"the layer in {folder} cannot be written as it came ({error}); remove its image and get it again"
+        ) from error
+
+
+def _frames(path: Path) -> Iterator[tuple[bytes, bytes, int]]:
+    with gzip.open(path) as file:
+
+        def take(size: int) -> bytes:
+            data = file.read(size)
+            if len(data) < size:
+                raise EOFError("its record ends early")
+            return data
+
+        while begin := file.read(1):
+            raw_bytes, path_bytes, size_bytes = _FRAME.unpack(begin + take(_FRAME.size - 1))
+            yield take(raw_bytes), take(path_bytes), size_bytes
+
+
+def _replaced_files(folder: Path) -> dict[str, list[int]]:
+    found: dict[str, list[int]] = {}
+    if folder.is_dir():
+        for path in folder.iterdir():
+            key, _, moment = path.name.partition(".")
+            found.setdefault(key, []).append(int(moment))
+    return {key: sorted(moments) for key, moments in found.items()}
+
+
+def _pass_on(read: Callable[[int], bytes | None], size_bytes: int, write: Write) -> None:
+    left = size_bytes
+    while left:
+        data = read(min(CHUNK_BYTES, left))
+        if not data:
+            raise EOFError("a file is shorter than it was")
+        write(data)
+        left -= len(data)
+
+
+def _key(path: bytes) -> str:
+    return hashlib.sha256(path).hexdigest()

@@ -1,0 +1,339 @@
+"""Unpacks a tar stream into a directory that it cannot leave.
+
+The rules are containerd's; docs/images.md lists them. Symbolic links and `..` are resolved as if the directory were
+the root. Confinement does not depend on that resolution: the resolved path is opened component by component without
+following links (`Beneath`), and files are created exclusively.
+
+With `whiteouts`, the markers of OCI layers (image specification, layer.md) become those of overlayfs. Device nodes are
+skipped, because a task gets its devices from the runtime.
+"""
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from orch_images import files
+from orch_images.errors import ArchiveRefused
+from orch_images.layers import xattrs
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node, PathProblem, copy_attributes
+from orch_images.layers.safe_path import OPAQUE_XATTR, Beneath, is_whiteout, split_path
+from orch_images.layers.tar_record import TarRecorder
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import EntryKind, TarEntry, TarStream
+
+WHITEOUT_PREFIX = ".wh."
+OPAQUE_NAME = ".wh..wh..opq"
+_AUFS_PREFIX = ".wh..wh."
+_NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+_LINK_BYTES_MAX = 4095  # PATH_MAX without its NUL
+#: Errors caused by the entry rather than by the node.
+_INVALID_ENTRY = (errno.ENAMETOOLONG, errno.EINVAL, errno.ERANGE, errno.E2BIG, errno.EMLINK)
+
+_Parts = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Unpacked:
+    """What an extraction wrote."""
+
+    entries: int
+    size_bytes: int
+
+
+class Extractor:
+    """Writes the entries of one archive beneath one directory.
+
+    Args:
+        target: an existing directory that nothing else writes to.
+        limits: bounds for paths.
+        whiteouts: whether the archive is a layer.
+        lower: the directories that overlayfs will stack below `target`, topmost first. They are only read.
+        recorder: is told where the content of each file is in the archive.
+    """
+
+    def __init__(
+        self,
+        target: str,
+        limits: UnpackLimits,
+        *,
+        whiteouts: bool,
+        lower: Sequence[str] = (),
+        recorder: TarRecorder | None = None,
+    ) -> None:
+        self._target = target
+        self._limits = limits
+        self._whiteouts = whiteouts
+        self._lower = lower
+        self._tree = MergedTree((target, *lower))
+        self._recorder = recorder
+        self._size_bytes = 0
+        self._unchecked_bytes = 0
+        #: Real directories in the target, with their modification times. These are set last, as writing changes them.
+        self._directories: dict[_Parts, int | None] = {(): None}
+        self._skipped_devices: set[_Parts] = set()
+
+    def extract(self, entries: TarStream) -> Unpacked:
+        """Write all entries.
+
+        Raises:
+            ArchiveRefused: an entry is malformed or cannot exist in a file system.
+            OSError: the file system fails, for example because it is full.
+        """
+        with Beneath(self._target) as beneath:
+            for entry in entries:
+                try:
+                    self._place(beneath, entry, entries)
+                except PathProblem as error:
+                    raise ArchiveRefused(f"cannot unpack {entry.name[:200]!r}: {error}") from error
+                except OSError as error:
+                    if error.errno not in _INVALID_ENTRY:
+                        raise
+                    raise _refused(entry, os.strerror(error.errno)) from error
+            if self._whiteouts:
+                self._remove_aufs_directories(beneath)
+            for parts, mtime_ns in self._directories.items():
+                if mtime_ns is not None:
+                    os.utime(beneath.directory(parts, create=False), ns=(mtime_ns, mtime_ns))
+        return Unpacked(entries.entries, self._size_bytes)
+
+    def _place(self, beneath: Beneath, entry: TarEntry, content: TarStream) -> None:
+        if self._whiteouts and self._is_redundant_whiteout(entry.name):
+            return
+        parts = self._resolve(entry.name)
+        if not parts:
+            return  # an archive cannot change the root itself
+        self._make_parents(beneath, parts[:-1])
+        if self._whiteouts and parts[-1].startswith(WHITEOUT_PREFIX):
+            self._whiteout(beneath, parts)
+        elif entry.kind is EntryKind.DIRECTORY:
+            self._directory(beneath, entry, parts)
+        elif entry.kind is EntryKind.HARD_LINK:
+            self._hard_link(beneath, entry, parts, content)
+        elif entry.kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
+            self._skip_device(beneath, entry, parts)
+        elif entry.kind is EntryKind.FILE:
+            self._file(self._clear(beneath, parts), entry, parts, content)
+        else:
+            _make_link_or_fifo(self._clear(beneath, parts), parts[-1], entry)
+
+    # ---- paths ----------------------------------------------------------------------------------
+
+    def _resolve(self, path: str) -> _Parts:
+        """The components of a path after following every symbolic link but the last component."""
+        parts = split_path(path, depth_max=self._limits.path_depth)
+        if parts[:-1] in self._directories:
+            return parts
+        parent = "/".join(parts[:-1])
+        # A directory hides whatever else a lower layer has there: a file, a link to one, or a loop.
+        tree = self._tree if self._can_be_directory(parent) else MergedTree((self._target,))
+        return split_path(f"{tree.resolve(parent)}/{parts[-1]}", depth_max=self._limits.path_depth)
+
+    def _can_be_directory(self, path: str) -> bool:
+        try:
+            node = self._tree.lookup(path)
+        except PathProblem:
+            return False
+        return node is None or node.is_directory
+
+    def _is_redundant_whiteout(self, path: str) -> bool:
+        """Whether the path is a whiteout below a file of this layer, which already hides the whole directory."""
+        parent, _, name = path.rpartition("/")
+        if not name.startswith(WHITEOUT_PREFIX):
+            return False
+        parts = split_path(parent, depth_max=self._limits.path_depth)
+        for depth in range(1, len(parts) + 1):
+            if parts[:depth] not in self._directories:
+                node = MergedTree((self._target,)).lookup("/".join(parts[:depth]))
+                if node and not node.is_directory:
+                    return True
+        return False
+
+    def _visible(self, parts: _Parts) -> Node | None:
+        return self._tree.lookup("/".join(parts), follow=False)
+
+    def _make_parents(self, beneath: Beneath, parts: _Parts) -> None:
+        """Create directories that have no entry. They keep the owner and mode that they have in lower layers."""
+        if parts in self._directories:
+            return
+        self._make_parents(beneath, parts[:-1])
+        below = self._visible(parts)
+        beneath.directory(parts, create=True)
+        self._directories[parts] = None
+        if below and below.is_directory:
+            copy_attributes("/".join((self._target, *parts)), below, Attributes())
+            self._directories[parts] = below.status.st_mtime_ns
+
+    def _clear(self, beneath: Beneath, parts: _Parts) -> int:
+        """Remove an earlier entry with everything in it, and return the descriptor of its parent."""
+        name = parts[-1]
+        parent = beneath.directory(parts[:-1], create=False)
+        present = _status(parent, name)
+        if present is None:
+            return parent
+        if stat.S_ISDIR(present.st_mode):
+            for child in os.listdir(beneath.directory(parts, create=False)):  # noqa: PTH208 - a descriptor
+                self._clear(beneath, (*parts, child))
+            beneath.forget(parts)
+            self._directories.pop(parts, None)
+            parent = beneath.directory(parts[:-1], create=False)
+            os.rmdir(name, dir_fd=parent)
+        elif self._recorder and stat.S_ISREG(present.st_mode):
+            self._recorder.keep_replaced(parent, name, parts)
+        else:
+            os.unlink(name, dir_fd=parent)
+        return parent
+
+    # ---- entries --------------------------------------------------------------------------------
+
+    def _file(self, parent: int, entry: TarEntry, parts: _Parts, content: TarStream) -> None:
+        if self._recorder:
+            for extent in entry.extents:
+                self._recorder.content(parts, extent.size, extent.offset)
+        descriptor = os.open(parts[-1], _NEW_FILE, 0o600, dir_fd=parent)
+        try:
+            end = 0
+            for offset, data in content.chunks(entry):
+                self._unchecked_bytes += len(data)
+                if self._unchecked_bytes >= files.ROOM_CHECK_BYTES:
+                    files.require_room(descriptor)
+                    self._unchecked_bytes = 0
+                end = offset
+                while end < offset + len(data):
+                    end += os.pwrite(descriptor, data[end - offset :], end)
+            if end < entry.size:
+                os.ftruncate(descriptor, entry.size)
+            _set_metadata(descriptor, entry)
+            os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
+        finally:
+            os.close(descriptor)
+        self._size_bytes += entry.size
+
+    def _directory(self, beneath: Beneath, entry: TarEntry, parts: _Parts) -> None:
+        present = _status(beneath.directory(parts[:-1], create=False), parts[-1])
+        if present is None and not self._whiteouts and self._links_to_directory(parts):
+            return  # ADD of an archive with bin/ must not break the image's link /bin
+        if present and not stat.S_ISDIR(present.st_mode) and not is_whiteout(present):
+            self._delete(beneath, parts)
+        _set_metadata(beneath.directory(parts, create=True), entry)
+        self._directories[parts] = entry.mtime_ns
+
+    def _links_to_directory(self, parts: _Parts) -> bool:
+        with contextlib.suppress(PathProblem):
+            if self._lower and (link := self._visible(parts)) and link.is_symlink:
+                node = self._tree.lookup(link.path)
+                return node is not None and node.is_directory
+        return False
+
+    def _hard_link(self, beneath: Beneath, entry: TarEntry, parts: _Parts, content: TarStream) -> None:
+        source = self._resolve(entry.target)
+        node = self._visible(source)
+        if (node is None and source in self._skipped_devices) or (node and node.is_special):
+            self._skip_device(beneath, entry, parts)
+            return
+        if node and source == parts:
+            return  # GNU tar writes this for a file that is listed twice
+        if node is None or node.is_directory or source[: len(parts)] == parts:
+            raise _refused(entry, f"it is a hard link to {entry.target[:200]!r}, which is not a file of the image")
+        self._make_parents(beneath, source[:-1])
+        if node.source != self._target + node.path:
+            # Copy up, as overlayfs does: layers never share an inode.
+            content.count_unpacked(node.status.st_size)
+            files.require_room(beneath.directory((), create=False), node.status.st_size)
+            LayerWriter(self._target, self._lower).copy(node, node.path, Attributes())
+            self._size_bytes += node.status.st_size
+        # The next call of `directory` may close this descriptor.
+        source_fd = os.dup(beneath.directory(source[:-1], create=False))
+        try:
+            parent = self._clear(beneath, parts)
+            os.link(source[-1], parts[-1], src_dir_fd=source_fd, dst_dir_fd=parent, follow_symlinks=False)
+        finally:
+            os.close(source_fd)
+
+    def _skip_device(self, beneath: Beneath, entry: TarEntry, parts: _Parts) -> None:
+        self._skipped_devices.add(parts)
+        if self._whiteouts and entry.kind is EntryKind.CHARACTER_DEVICE and entry.device == (0, 0):
+            _make_whiteout(self._clear(beneath, parts), parts[-1])
+        else:
+            self._delete(beneath, parts)
+
+    def _delete(self, beneath: Beneath, parts: _Parts) -> None:
+        """Remove a path from this layer, and hide it in lower layers."""
+        parent = self._clear(beneath, parts)
+        if self._visible(parts):
+            _make_whiteout(parent, parts[-1])
+
+    def _whiteout(self, beneath: Beneath, parts: _Parts) -> None:
+        name = parts[-1]
+        parent = beneath.directory(parts[:-1], create=False)
+        if name == OPAQUE_NAME:
+            os.setxattr(parent, OPAQUE_XATTR, b"y")
+        if name.startswith(_AUFS_PREFIX):
+            return
+        hidden = name.removeprefix(WHITEOUT_PREFIX)
+        if hidden in ("", ".", ".."):
+            raise ArchiveRefused(f"the layer has the malformed whiteout {name[:200]!r}; make the image again")
+        present = _status(parent, hidden)
+        if present is None:
+            _make_whiteout(parent, hidden)
+        elif stat.S_ISDIR(present.st_mode):
+            # A whiteout applies to lower layers only: this layer's own directory stays and hides them.
+            os.setxattr(beneath.directory((*parts[:-1], hidden), create=False), OPAQUE_XATTR, b"y")
+
+    def _remove_aufs_directories(self, beneath: Beneath) -> None:
+        """Remove `.wh..wh.plnk` and its like. They are unpacked first, because hard links point into them."""
+        for parts in [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]:
+            if parts in self._directories:
+                self._clear(beneath, parts)
+
+
+def _status(parent: int, name: str) -> os.stat_result | None:
+    try:
+        return os.stat(name, dir_fd=parent, follow_symlinks=False)
+    except FileNotFoundError:
+        return None
+
+
+def _set_metadata(descriptor: int, entry: TarEntry) -> None:
+    """Set the owner first: changing it clears setuid bits and capabilities."""
+    try:
+        os.fchown(descriptor, entry.uid, entry.gid)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        raise ArchiveRefused(
+            f"cannot unpack {entry.name[:200]!r}: its owner {entry.uid}:{entry.gid} is outside the ID range of this "
+            "rootless node; enlarge the user's ranges in /etc/subuid and /etc/subgid, and restart the node"
+        ) from error
+    os.fchmod(descriptor, entry.mode)
+    xattrs.apply(descriptor, entry.xattrs)
+
+
+def _make_link_or_fifo(parent: int, name: str, entry: TarEntry) -> None:
+    if entry.kind is EntryKind.SYMLINK:
+        _check_link(entry)
+        os.symlink(entry.target, name, dir_fd=parent)
+    else:
+        os.mkfifo(name, 0o600, dir_fd=parent)
+    os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
+    if entry.kind is EntryKind.FIFO:
+        os.chmod(name, entry.mode, dir_fd=parent)
+    os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=parent, follow_symlinks=False)
+
+
+def _check_link(entry: TarEntry) -> None:
+    """Refuse what symlink(2) cannot create."""
+    length = len(os.fsencode(entry.target))
+    if not length or length > _LINK_BYTES_MAX or "\0" in entry.target:
+        why = "leads nowhere" if not length else f"has a target of {length} bytes, or a NUL in it"
+        raise ArchiveRefused(f"the archive's link {entry.name[:200]!r} {why}; make the archive again")
+
+
+def _make_whiteout(parent: int, name: str) -> None:
+    os.mknod(name, stat.S_IFCHR, os.makedev(0, 0), dir_fd=parent)
+
+
+def _refused(entry: TarEntry, why: str) -> ArchiveRefused:
+    return ArchiveRefused(f"cannot unpack {entry.name[:200]!r}: {why}; create the archive again")

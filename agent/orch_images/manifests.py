@@ -1,0 +1,203 @@
+"""Manifests and indexes of images, read with every bound checked.
+
+Sources: OCI image specification 1.1, manifest.md and image-index.md; Docker's image manifest version 2, schema 2.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from orch_images import digests
+from orch_images.errors import ArchiveRefused, LimitExceeded
+from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS
+from orch_model.platforms import ImagePlatform
+
+INDEX_TYPES = (
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+)
+MANIFEST_TYPES = (
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+)
+#: Types that say nothing about the content. Old Docker versions and static file servers use them.
+_GENERIC_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/json", "text/plain", "text/html")
+_CONFIG_TYPES = (
+    *_GENERIC_TYPES,
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+)
+_SCHEMA_1 = "application/vnd.docker.distribution.manifest.v1"
+_SCHEMA_VERSION = 2
+_INDEX_ENTRIES = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Descriptor:
+    """Some content by its digest and size."""
+
+    digest: str
+    size_bytes: int
+    media_type: str
+    #: Set for entries of an index that name one.
+    platform: ImagePlatform | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """One image for one platform."""
+
+    config: Descriptor
+    layers: tuple[Descriptor, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ImageIndex:
+    """A list of manifests and nested indexes."""
+
+    entries: tuple[Descriptor, ...]
+
+
+class NotAnImage(ArchiveRefused):
+    """Raised for the manifest of an artifact, such as a signature or a Helm chart."""
+
+
+def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
+    """Parse a manifest or an index.
+
+    Args:
+        raw: the document.
+        media_type: as the registry named it; the document's own word counts first.
+
+    Raises:
+        ArchiveRefused: it is malformed, or of an unknown kind.
+    """
+    try:
+        document = json.loads(raw)
+    except (ValueError, RecursionError) as error:
+        raise _malformed(f"it is not JSON ({error})") from error
+    if not isinstance(document, dict):
+        raise _malformed("it is not an object")
+    kind = document.get("mediaType") or media_type.partition(";")[0].strip()
+    if kind in _GENERIC_TYPES:
+        kind = _kind_by_shape(document)
+    if "manifests" in document and ("layers" in document or "config" in document):
+        raise _malformed("it is a manifest and an index in one, which readers take for different images")
+    if kind in INDEX_TYPES:
+        return _index(document)
+    if kind in MANIFEST_TYPES:
+        return _manifest(document)
+    if str(kind).startswith(_SCHEMA_1) or document.get("schemaVersion") == 1:
+        raise ArchiveRefused("the image's manifest is of schema 1, which orch does not take; push the image again")
+    raise ArchiveRefused(f"the manifest is of the kind {str(kind)[:100]!r}; orch takes images of OCI and docker")
+
+
+def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> list[Descriptor]:
+    """The entries for the accepted platforms, best first.
+
+    Entries without a platform, such as nested indexes, come after the preferred architecture and before 32-bit ones.
+    """
+    preferred = sum(one.architecture == accepted[0].architecture for one in accepted)
+    order = (*accepted[:preferred], None, *accepted[preferred:])
+    return [entry for platform in order for entry in entries if entry.platform == platform]
+
+
+def search(
+    index: ImageIndex, accepted: Sequence[ImagePlatform], fetch: Callable[[Descriptor], bytes | None]
+) -> Iterator[tuple[bytes, Manifest]]:
+    """Yield the image manifests for the accepted platforms, best first, each with its bytes.
+
+    Args:
+        index: where the search starts. Nested indexes are searched too.
+        accepted: platforms, best first.
+        fetch: returns the verified document of an entry, or None to skip it.
+
+    Raises:
+        ArchiveRefused: a document is malformed, or there are too many.
+    """
+    pending = list(index.entries)
+    for _ in range(DEFAULT_ARCHIVE_LIMITS.index_documents):
+        pending = ranked(pending, accepted)
+        if not pending:
+            return
+        entry = pending.pop(0)
+        raw = fetch(entry)
+        if raw is None:
+            continue
+        try:
+            found = read(raw, entry.media_type)
+        except NotAnImage:
+            continue
+        if isinstance(found, Manifest):
+            yield raw, found
+        else:
+            pending[:0] = found.entries
+    raise LimitExceeded("the image's indexes are nested too deeply; create the image again with a flat index")
+
+
+def index_entry(value: object) -> Descriptor | None:
+    """Parse an entry of an index. Returns None for unknown media types, which image-index.md says to ignore.
+
+    Raises:
+        ArchiveRefused: it is malformed.
+    """
+    if not isinstance(value, dict):
+        raise _malformed("a descriptor is not an object")
+    if value.get("mediaType", "") not in (*INDEX_TYPES, *MANIFEST_TYPES, *_GENERIC_TYPES):
+        return None
+    entry = _descriptor(value, DEFAULT_ARCHIVE_LIMITS.document_bytes)
+    platform = value.get("platform")
+    if not isinstance(platform, dict) or not platform.get("architecture"):
+        return entry
+    fields = (str(platform.get(key) or "") for key in ("os", "architecture", "variant"))
+    return replace(entry, platform=ImagePlatform.of(*fields))
+
+
+def _kind_by_shape(document: Mapping[str, Any]) -> str:
+    """OCI documents need not say what they are."""
+    if document.get("schemaVersion", _SCHEMA_VERSION) != _SCHEMA_VERSION:
+        return ""
+    return INDEX_TYPES[0] if "manifests" in document else MANIFEST_TYPES[0] if "config" in document else ""
+
+
+def _index(document: Mapping[str, Any]) -> ImageIndex:
+    entries = document.get("manifests")
+    if not isinstance(entries, list) or len(entries) > _INDEX_ENTRIES:
+        raise _malformed(f"an index without a list of at most {_INDEX_ENTRIES} manifests")
+    return ImageIndex(tuple(filter(None, map(index_entry, entries))))
+
+
+def _manifest(document: Mapping[str, Any]) -> Manifest:
+    layers = document.get("layers") or []  # null in images without layers
+    if not isinstance(layers, list):
+        raise _malformed("it has no list of layers")
+    if len(layers) > DEFAULT_ARCHIVE_LIMITS.layers:
+        raise LimitExceeded(
+            f"the image has more than {DEFAULT_ARCHIVE_LIMITS.layers} layers; build it with fewer steps"
+        )
+    read_layers = tuple(_descriptor(layer, DEFAULT_UNPACK_LIMITS.unpacked_bytes) for layer in layers)
+    for layer in read_layers:
+        is_archive = "tar" in layer.media_type or layer.media_type in _GENERIC_TYPES
+        if not is_archive or layer.media_type.endswith("+encrypted"):
+            raise NotAnImage(f"the image has a layer of the kind {layer.media_type!r}, which orch does not unpack")
+    config = _descriptor(document.get("config"), DEFAULT_ARCHIVE_LIMITS.document_bytes)
+    if config.media_type not in _CONFIG_TYPES:
+        raise NotAnImage(f"that is not an image: its media type is {config.media_type!r}; use another name or tag")
+    return Manifest(config, read_layers)
+
+
+def _descriptor(value: object, at_most_bytes: int) -> Descriptor:
+    if not isinstance(value, dict):
+        raise _malformed("a descriptor is not an object")
+    digest, size, kind = value.get("digest"), value.get("size"), value.get("mediaType", "")
+    if not isinstance(digest, str) or not isinstance(kind, str) or isinstance(size, bool) or not isinstance(size, int):
+        raise _malformed("a descriptor has no digest, size and kind")
+    digests.hex_of(digest)
+    if not 0 <= size <= at_most_bytes:
+        raise LimitExceeded(f"the image names content of {size} bytes, and {at_most_bytes} are allowed there")
+    return Descriptor(digest, size, kind[:200])
+
+
+def _malformed(why: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the image's manifest is malformed: {why}; push the image again")

@@ -1,0 +1,261 @@
+"""Pulling: from a name to an image in the store.
+
+The image becomes visible when all of it is there and checked: manifest and config by digest, each layer by the digest
+of its archive and, unpacked, by that in the config.
+"""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, suppress
+from dataclasses import dataclass, replace
+from typing import BinaryIO
+
+from orch_images import digests, manifests, reference
+from orch_images.errors import ArchiveRefused, ImageNotFound
+from orch_images.host_platform import accepted_platforms, is_accepted, parse_platform
+from orch_images.limits import DEFAULT_UNPACK_LIMITS
+from orch_images.manifests import Descriptor, Manifest
+from orch_images.model import ImageInfo, read_config
+from orch_images.reference import DEFAULT_TAG, Reference
+from orch_images.registry import credentials
+from orch_images.registry.client import Document, RegistryClient
+from orch_images.registry.credentials import Login
+from orch_images.registry.download import Downloads, PullStopped
+from orch_images.registry.meter import Meter, OnTransfer, Phase, Transfer
+from orch_images.registry.pace import BUSY_WAIT_S, Patience
+from orch_images.registry.settings import Settings, read_settings
+from orch_images.store import ImageStore
+
+#: Blobs fetched at once, as docker does.
+PARALLEL = 3
+Progress = Callable[[str], None]
+#: A download that is open, and its file.
+_Entered = tuple[AbstractContextManager[BinaryIO], BinaryIO]
+
+
+def resolve(name: str, settings: Settings | None = None, login: Login | None = None) -> str:
+    """The name with the digest that the registry has for it now: what a deploy pins.
+
+    Raises:
+        InvalidReference: it is no name.
+        RegistryError: the registry does not say.
+    """
+    wanted = reference.parse(name)
+    client = RegistryClient(wanted, settings or read_settings(), credentials.preferring(login))
+    try:
+        found = client.manifest(wanted.digest or wanted.tag or DEFAULT_TAG)
+    finally:
+        client.close()
+    return replace(wanted, tag=None, digest=found.digest).canonical
+
+
+def check_login(login: Login, settings: Settings | None = None) -> None:
+    """Have a registry say whether it takes a login.
+
+    Raises:
+        RegistryError: it does not, or cannot be asked.
+    """
+    name = Reference(login.registry, "", None)
+    client = RegistryClient(name, settings or read_settings(), credentials.preferring(login))
+    try:
+        client.check()
+    finally:
+        client.close()
+
+
+def pull(
+    store: ImageStore,
+    name: str,
+    progress: Progress,
+    settings: Settings | None = None,
+    login: Login | None = None,
+    *,
+    on_transfer: OnTransfer | None = None,
+    platform: str = "",
+) -> ImageInfo:
+    """Fetch what a name means in its registry, as far as it is not here, and keep it under that name.
+
+    With `login` the registry is shown that, else what this node has for it. `on_transfer` receives byte counts.
+    `platform` selects the image of an index; the default is the best one that this node runs.
+
+    Raises:
+        InvalidReference: it is no name.
+        RegistryError: the registry, or the way to it, refused.
+        ArchiveRefused: what came is malformed, hostile, or not for this machine.
+    """
+    wanted = reference.parse(name)
+    stop = threading.Event()
+    patience = Patience(BUSY_WAIT_S, stop, progress)
+    client = RegistryClient(wanted, settings or read_settings(), credentials.preferring(login), patience=patience)
+    try:
+        progress(f"{wanted.tag or wanted.digest}: Pulling from {wanted.familiar_name}")
+        named = client.manifest(wanted.digest or wanted.tag or DEFAULT_TAG)
+        chosen = _choose(client, named, platform)
+        names = _names(wanted, named)
+        present = _present(store, wanted, chosen.manifest_raw)
+        with store.ingesting():
+            downloads = Downloads(store.root / "downloads", stop)
+            layers = _Layers(
+                wanted.name, store, client, downloads, stop=stop, progress=progress, on_transfer=on_transfer
+            )
+            layers.bring(chosen.manifest, chosen.config_raw)
+            info = store.register(
+                chosen.config_raw, references=names, manifest_raw=chosen.manifest_raw, indexes=chosen.indexes
+            )
+        progress(f"Digest: {named.digest}")
+        state = "Image is up to date" if present else "Downloaded newer image"
+        progress(f"Status: {state} for {wanted.familiar}")
+    finally:
+        stop.set()
+        client.close()
+    store.collect_garbage()
+    return info
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """The image of one platform, with the indexes that were read to find it."""
+
+    manifest: Manifest
+    manifest_raw: bytes
+    config_raw: bytes
+    indexes: tuple[bytes, ...]
+
+
+def _choose(client: RegistryClient, named: Document, platform: str) -> _Choice:
+    """Find the best image for a platform, starting at the manifest or index that a name means."""
+    accepted = accepted_platforms(platform)
+    indexes: dict[bytes, manifests.ImageIndex] = {}
+
+    def fetch(entry: Descriptor) -> bytes:
+        raw = client.manifest(entry.digest).raw
+        with suppress(manifests.NotAnImage):
+            if isinstance(nested := manifests.read(raw, entry.media_type), manifests.ImageIndex):
+                indexes[raw] = nested
+        return raw
+
+    top = manifests.read(named.raw, named.media_type)
+    if isinstance(top, Manifest):
+        candidates = iter([(named.raw, top)])
+    else:
+        indexes[named.raw] = top
+        candidates = manifests.search(top, accepted, fetch)
+    offered = []
+    for raw, manifest in candidates:
+        config_raw = client.document(manifest.config)
+        config = read_config(config_raw).config
+        if is_accepted(config, accepted):
+            return _Choice(manifest, raw, config_raw, tuple(indexes))
+        offered.append(config.platform)
+    offered += [entry.platform for index in indexes.values() for entry in index.entries if entry.platform]
+    names = ", ".join(dict.fromkeys(str(one) for one in offered if one.os != "unknown"))  # without attestations
+    raise ArchiveRefused(
+        f"the image is for {names[:200] or 'no platform'}, not for {parse_platform(platform)}; "
+        "use another tag or another platform"
+    )
+
+
+def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
+    """Returns what to pull for a name. A limited user pulls by digest, which moves no tag that others rely on."""
+    return resolve(name, login=login) if store.scope.prefix else name
+
+
+def _names(wanted: Reference, named: Document) -> tuple[Reference, ...]:
+    """The digest that the registry knows it by, which a deploy pins, and its tag. An index's is not its manifest's."""
+    by_digest = replace(wanted, tag=None, digest=named.digest)
+    return (by_digest, wanted) if wanted.digest is None else (by_digest,)
+
+
+def _present(store: ImageStore, wanted: Reference, manifest_raw: bytes) -> bool:
+    try:
+        return store.resolve(wanted.canonical).manifest_digest == digests.of_bytes(manifest_raw)
+    except ImageNotFound:
+        return False
+
+
+class _Layers:
+    """Brings the layers that are missing: fetched side by side, unpacked in order."""
+
+    def __init__(
+        self,
+        name: str,
+        store: ImageStore,
+        client: RegistryClient,
+        downloads: Downloads,
+        *,
+        stop: threading.Event,
+        progress: Progress,
+        on_transfer: OnTransfer | None,
+    ) -> None:
+        self._name = name
+        self._store = store
+        self._client = client
+        self._downloads = downloads
+        self._stop = stop
+        self._progress = progress
+        self._on_transfer = on_transfer
+
+    def bring(self, manifest: Manifest, config_raw: bytes) -> None:
+        """Have all layers of an image in the store."""
+        document = read_config(config_raw)
+        if len(document.diff_ids) != len(manifest.layers):
+            raise ArchiveRefused(
+                f"the image has {len(manifest.layers)} layers but its config names {len(document.diff_ids)}; "
+                "push it again"
+            )
+        self._downloads.sweep()
+        chains = digests.chain_ids(document.diff_ids)
+        missing = []
+        for layer, diff_id, chain_id in zip(manifest.layers, document.diff_ids, chains, strict=True):
+            if self._store.layers.get(chain_id):
+                self._progress(f"{_short(layer)}: Already exists")
+                self._downloads.discard(layer)
+            else:
+                missing.append((layer, diff_id, chain_id))
+        total_bytes = sum(layer.size_bytes for layer, _, _ in missing)
+        meter = Meter(Transfer(Phase.PULLING, reference.parse(self._name).registry, total_bytes), self._on_transfer)
+        under_way: list[Future[_Entered] | None] = []
+        with ExitStack() as cleanup:
+            cleanup.callback(_abandon, under_way)
+            pool = cleanup.enter_context(ThreadPoolExecutor(PARALLEL, thread_name_prefix="pull"))
+            cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
+            cleanup.callback(self._stop.set)
+            first_of: dict[str, str] = {}
+            for layer, _, chain_id in missing:
+                # The same archive twice is fetched twice, one after the other: the first removes its file.
+                first_of.setdefault(layer.digest, chain_id)
+                under_way.append(pool.submit(self._enter, layer, meter) if first_of[layer.digest] == chain_id else None)
+            for place, (layer, diff_id, chain_id) in enumerate(missing):
+                fetching, under_way[place] = under_way[place], None
+                fetched, file = fetching.result() if fetching is not None else self._enter(layer, meter)
+                with ExitStack() as leaving:
+                    leaving.push(fetched.__exit__)
+                    self._store.layers.unpack(
+                        file,
+                        diff_id=diff_id,
+                        chain_id=chain_id,
+                        parents=chains[: chains.index(chain_id)],
+                        limits=DEFAULT_UNPACK_LIMITS,
+                        origin=(f"{self._name}@{layer.digest}", layer.size_bytes, layer.media_type),
+                    )
+                self._progress(f"{_short(layer)}: Pull complete")
+
+    def _enter(self, layer: Descriptor, meter: Meter) -> _Entered:
+        fetched = self._downloads.fetched(self._client, layer, meter.add)
+        file = fetched.__enter__()
+        self._progress(f"{_short(layer)}: Download complete")
+        return fetched, file
+
+
+def _abandon(under_way: list[Future[_Entered] | None]) -> None:
+    """Let go of what was fetched and is not wanted any more; its bytes stay for next time."""
+    for fetching in under_way:
+        if fetching is not None and not fetching.cancelled() and fetching.exception() is None:
+            stopped = PullStopped("the pull was stopped")
+            with suppress(PullStopped):
+                fetching.result()[0].__exit__(PullStopped, stopped, None)
+
+
+def _short(layer: Descriptor) -> str:
+    return digests.hex_of(layer.digest)[:12]

@@ -1,0 +1,37 @@
+"""Makes an image from the tar of a root file system, such as debootstrap's."""
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import BinaryIO
+
+from orch_images.clock import timestamp
+from orch_images.dockerfile.changes import apply_changes
+from orch_images.host_platform import parse_platform
+from orch_images.layers.store import LayerStore
+from orch_images.limits import UnpackLimits
+from orch_images.model import ConfigDocument, HistoryEntry, ImageConfig
+
+DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def import_rootfs(
+    tar: BinaryIO | Path, layers: LayerStore, limits: UnpackLimits, changes: Collection[str], platform: str
+) -> ConfigDocument:
+    """Unpack the tar as the one layer of an image and return the image's config.
+
+    Raises:
+        ArchiveRefused: the tar is malformed, hostile or too large.
+        DockerfileError: a change is not one of the instructions that only set configuration.
+        InvalidReference: the platform is not valid.
+    """
+    target = parse_platform(platform)
+    empty = ImageConfig(env=(DEFAULT_PATH,), os=target.os, architecture=target.architecture, variant=target.variant)
+    config = apply_changes(empty, changes)
+    if isinstance(tar, Path):
+        with tar.open("rb") as file:
+            layer = layers.unpack_rootfs(file, limits=limits)
+    else:
+        layer = layers.unpack_rootfs(tar, limits=limits)
+    created = timestamp()
+    history = (HistoryEntry(created_by="orch image import", empty_layer=False, created=created),)
+    return ConfigDocument(config, (layer.diff_id,), history, created)

@@ -1,0 +1,70 @@
+"""Finds the image for a platform among those on this node.
+
+A name points to the image that was pulled last. The store also keeps the index of that pull, which leads to the
+images of the same name for other platforms.
+"""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+from orch_images import manifests, reference
+from orch_images.errors import ArchiveRefused, ImageNotFound, InvalidReference
+from orch_images.host_platform import accepted_platforms, is_accepted
+from orch_images.model import ImageInfo
+from orch_images.store import ImageStore
+from orch_model.platforms import ImagePlatform
+
+
+def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool = False) -> ImageInfo:
+    """The best local image of a name.
+
+    Args:
+        store: the node's images.
+        name: a name or an id.
+        platform: the requested platform; empty for any that this node runs.
+        best_only: fail if the index lists a better image that is not on this node.
+
+    Raises:
+        ImageNotFound: the node has no such image for the platform.
+    """
+    named = store.resolve(name)
+    accepted = accepted_platforms(platform)
+    indexes = list(_indexes(store, name, named))
+    if not indexes and is_accepted(named.config, accepted):
+        return named
+    found = [image for index in indexes if (image := _first_present(store, index, accepted, best_only=best_only))]
+    if not found:
+        raise ImageNotFound(
+            f"the image {name} on this node is for {named.config.platform}, not for {accepted[0]}; "
+            f"pull or build it with --platform {accepted[0]}"
+        )
+    return named if named in found else found[0]
+
+
+def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifests.ImageIndex]:
+    try:
+        wanted = reference.parse(name)
+    except InvalidReference:
+        return  # an id
+    for known in map(reference.parse, image.references):
+        if known.digest and known.name == wanted.name and wanted.digest in (None, known.digest):
+            raw = store.find_blob(known.digest)
+            if raw and isinstance(index := manifests.read(raw, ""), manifests.ImageIndex):
+                yield index
+
+
+def _first_present(
+    store: ImageStore, index: manifests.ImageIndex, accepted: Sequence[ImagePlatform], *, best_only: bool
+) -> ImageInfo | None:
+    def read(entry: manifests.Descriptor) -> bytes | None:
+        raw = store.find_blob(entry.digest)
+        if raw is None and best_only and entry.platform:
+            raise ImageNotFound(f"the image for {entry.platform} is not on this node")
+        return raw
+
+    with contextlib.suppress(ImageNotFound, ArchiveRefused):
+        for _, manifest in manifests.search(index, accepted, read):
+            image = store.resolve(manifest.config.digest)
+            if is_accepted(image.config, accepted):
+                return image
+    return None

@@ -1,0 +1,1 @@
+"""Streaming readers for tar archives and their compression formats."""

@@ -1,0 +1,397 @@
+"""A streaming reader of tar archives: ustar, GNU long names, pax, sparse files; nothing is trusted.
+
+Sources: POSIX.1-2017 pax (ustar and extended headers), the GNU tar manual (long names, base-256 numbers).
+Own code because layers need the digest in the same pass and an extraction that `tarfile` cannot promise.
+"""
+
+import enum
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from decimal import Decimal, InvalidOperation
+
+from orch_images.digests import CHUNK_BYTES, ByteSource
+from orch_images.errors import ArchiveRefused, LimitExceeded
+from orch_images.limits import UnpackLimits
+from orch_images.tar import sparse
+
+BLOCK_BYTES = 512
+_ID_MAX = 2**32 - 1  # chown(2) takes the highest value as "unchanged"
+_SIZE_MAX = 2**62
+_TIME_MAX_S = 2**63 // 10**9
+_SPARSE_MAP = "GNU.sparse.map"
+_GNU_NUMBER_BYTES = 12
+_XATTR_PREFIX = "SCHILY.xattr."
+_ZERO_BLOCK = bytes(BLOCK_BYTES)
+
+
+class EntryKind(enum.Enum):
+    """What an entry of an archive is."""
+
+    FILE = "file"
+    HARD_LINK = "hard link"
+    SYMLINK = "symbolic link"
+    CHARACTER_DEVICE = "character device"
+    BLOCK_DEVICE = "block device"
+    DIRECTORY = "directory"
+    FIFO = "FIFO"
+
+
+_KINDS = {
+    b"0": EntryKind.FILE,
+    b"\0": EntryKind.FILE,
+    b"7": EntryKind.FILE,
+    b"S": EntryKind.FILE,
+    b"1": EntryKind.HARD_LINK,
+    b"2": EntryKind.SYMLINK,
+    b"3": EntryKind.CHARACTER_DEVICE,
+    b"4": EntryKind.BLOCK_DEVICE,
+    b"5": EntryKind.DIRECTORY,
+    b"6": EntryKind.FIFO,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TarEntry:
+    """One entry; `name` and `target` are as in the archive (surrogate escapes for bytes that are not UTF-8)."""
+
+    name: str
+    kind: EntryKind
+    mode: int = 0o644
+    uid: int = 0
+    gid: int = 0
+    size: int = 0
+    mtime_ns: int = 0
+    target: str = ""
+    device: tuple[int, int] = (0, 0)
+    xattrs: Mapping[str, bytes] = field(default_factory=dict)
+    #: The parts of a file that the archive stores, in order. They cover `size` unless the file is sparse.
+    extents: tuple[sparse.Extent, ...] = ()
+
+
+class TarStream:
+    """Iterates over the entries of a tar stream; `read` gives the content of the current one."""
+
+    def __init__(
+        self,
+        source: ByteSource,
+        limits: UnpackLimits,
+        *,
+        rest: Callable[[bytes], object] | None = None,
+    ) -> None:
+        """Read from `source`, which is already decompressed.
+
+        The archive may end after any entry without an end marker, as Docker and containerd allow.
+        `rest` gets every byte that `read` does not give to the caller, in order.
+        """
+        self._source = source
+        self._limits = limits
+        self._rest = rest or (lambda _data: None)
+        self._buffer = b""
+        self._position = 0
+        self._content_left = 0
+        self._padding = 0
+        self._entries = 0
+        self._bytes = 0
+        self._map_bytes = 0
+
+    @property
+    def entries(self) -> int:
+        """Entries seen so far."""
+        return self._entries
+
+    def __iter__(self) -> Iterator[TarEntry]:
+        """Yield each entry; unread content of the last one is skipped.
+
+        Raises:
+            ArchiveRefused: the archive is malformed or ends early.
+            LimitExceeded: it has more entries, longer headers or more bytes than allowed.
+        """
+        pax: dict[str, bytes] = {}
+        long_name: bytes | None = None
+        long_target: bytes | None = None
+        while True:
+            self._skip_content()
+            header = self._header()
+            if header is None:
+                if pax or long_name is not None or long_target is not None:
+                    raise _malformed("it ends after an extended header")
+                return
+            flag = header[156:157]
+            if flag in b"xgLK" and flag != b"":
+                body = self._extended(header)
+                if flag == b"x":
+                    pax = _pax_records(body)
+                elif flag == b"L":
+                    long_name = body.partition(b"\0")[0]
+                elif flag == b"K":  # global headers are ignored, as in containerd
+                    long_target = body.partition(b"\0")[0]
+                continue
+            entry = self._entry(header, pax, long_name, long_target)
+            self._content_left = entry.size
+            self._padding = -entry.size % BLOCK_BYTES
+            if entry.kind is EntryKind.FILE and (flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax):
+                entry = self._sparse_entry(entry, header, pax)
+            pax, long_name, long_target = {}, None, None
+            yield entry
+
+    def chunks(self, entry: TarEntry) -> Iterator[tuple[int, bytes]]:
+        """Yield the stored content of the current entry, each chunk with its offset in the file."""
+        for extent in entry.extents:
+            done = 0
+            while data := self.read(extent.size - done):
+                yield extent.offset + done, data
+                done += len(data)
+
+    def read(self, size: int, /) -> bytes:
+        """Up to `size` bytes of the current entry's stored content, without holes; empty at its end."""
+        if self._content_left == 0 or size == 0:
+            return b""
+        if self._position == len(self._buffer):
+            self._fill()
+            if not self._buffer:
+                raise _malformed("it ends within a file")
+        take = min(size, self._content_left, len(self._buffer) - self._position)
+        data = self._buffer[self._position : self._position + take]
+        self._position += take
+        self._content_left -= take
+        return data
+
+    def _fill(self) -> None:
+        self._buffer = self._source.read(CHUNK_BYTES)
+        self._position = 0
+        self.count_unpacked(len(self._buffer))
+
+    def count_unpacked(self, size: int) -> None:
+        """Add `size` bytes to what the archive unpacks to.
+
+        Raises:
+            LimitExceeded: the total is above the limit.
+        """
+        self._bytes += size
+        if self._bytes > self._limits.unpacked_bytes:
+            raise LimitExceeded(
+                f"the archive unpacks to more than {self._limits.unpacked_bytes} bytes, "
+                "which this node does not accept; if it is no compression bomb, split it into smaller layers or images"
+            )
+
+    def _exactly(self, size: int) -> bytes:
+        """`size` bytes, or fewer only at the end of the stream."""
+        parts = []
+        while size:
+            if self._position == len(self._buffer):
+                self._fill()
+                if not self._buffer:
+                    break
+            part = self._buffer[self._position : self._position + size]
+            self._position += len(part)
+            size -= len(part)
+            parts.append(part)
+        data = b"".join(parts)
+        self._rest(data)
+        return data
+
+    def _skip_content(self) -> None:
+        while self._content_left:
+            self._rest(self.read(CHUNK_BYTES))
+        if self._padding:
+            self._exactly(self._padding)  # some writers omit the padding of the last file
+        self._padding = 0
+
+    def _header(self) -> bytes | None:
+        block = self._exactly(BLOCK_BYTES)
+        if not block:
+            return None
+        if len(block) < BLOCK_BYTES:
+            raise _malformed("it ends within a header")
+        if block == _ZERO_BLOCK:
+            self._drain()
+            return None
+        _check_sum(block)
+        self._entries += 1
+        if self._entries > self._limits.entries:
+            most = self._limits.entries
+            raise LimitExceeded(f"the archive has more than {most} entries; split it into smaller layers")
+        return block
+
+    def _drain(self) -> None:
+        """Read what follows the end mark (padding), so that a digest covers it."""
+        while True:
+            self._rest(self._buffer[self._position :])
+            self._fill()
+            if not self._buffer:
+                return
+
+    def _extended(self, header: bytes) -> bytes:
+        size = _number(header[124:136], "size")
+        if size > self._limits.extended_header_bytes:
+            raise LimitExceeded(
+                f"an extended header of the archive has {size} bytes, more than {self._limits.extended_header_bytes}; "
+                "make the archive with shorter names or attributes"
+            )
+        body = self._exactly(size + -size % BLOCK_BYTES)
+        if len(body) < size:
+            raise _malformed("it ends within an extended header")
+        return body[:size]
+
+    def _sparse_entry(self, entry: TarEntry, header: bytes, pax: Mapping[str, bytes]) -> TarEntry:
+        """Read the map of a sparse file in the old GNU format or in pax format 0.0, 0.1 or 1.0."""
+        self._map_bytes = 0
+        size = _pax_int(pax, "GNU.sparse.size", _pax_int(pax, "GNU.sparse.realsize", entry.size, _SIZE_MAX), _SIZE_MAX)
+        if header[156:157] == b"S":
+            size = _number(header[483:495], "size")
+            numbers, continues = _gnu_map(header[386:482]), header[482]
+            while continues:
+                block = self._map_block()
+                numbers += _gnu_map(block[:504])
+                continues = block[504]
+        elif pax.get("GNU.sparse.major") == b"1":
+            numbers = sparse.read_inline_map(self._map_block)
+            self._content_left -= self._map_bytes
+        else:
+            numbers = sparse.parse_pax_map(pax.get(_SPARSE_MAP, b""))
+        extents = sparse.checked_extents(numbers, file_bytes=size, stored_bytes=self._content_left)
+        self.count_unpacked(size - self._content_left)  # holes become zeros when a built or imported layer is packed
+        return replace(entry, size=size, extents=extents)
+
+    def _map_block(self) -> bytes:
+        self._map_bytes += BLOCK_BYTES
+        if self._map_bytes > self._limits.extended_header_bytes:
+            raise LimitExceeded("a sparse file in the archive has too many holes; create the archive without --sparse")
+        block = self._exactly(BLOCK_BYTES)
+        if len(block) < BLOCK_BYTES:
+            raise _malformed("it ends within the map of a sparse file")
+        return block
+
+    def _entry(
+        self, header: bytes, pax: Mapping[str, bytes], long_name: bytes | None, long_target: bytes | None
+    ) -> TarEntry:
+        flag = header[156:157]
+        if flag not in _KINDS:
+            raise ArchiveRefused(
+                f"the archive has an entry of the unknown type {flag!r}; create it with tar --format=posix"
+            )
+        raw_name = pax.get("GNU.sparse.name") or pax.get("path") or long_name or _ustar_name(header)
+        raw_target = pax.get("linkpath") or long_target or _text(header[157:257])
+        kind = _KINDS[flag]
+        if kind is EntryKind.FILE and raw_name.endswith(b"/") and flag != b"7":
+            kind = EntryKind.DIRECTORY  # how archives older than ustar write directories
+        size = _pax_int(pax, "size", _number(header[124:136], "size"), _SIZE_MAX)
+        for raw in (raw_name, raw_target):
+            if b"\0" in raw or len(raw) > self._limits.path_bytes:
+                raise _malformed(f"a path is longer than {self._limits.path_bytes} bytes or holds a zero byte")
+        device = (0, 0)
+        if kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
+            device = (_number(header[329:337], "device"), _number(header[337:345], "device"))
+        return TarEntry(
+            name=_decode(raw_name),
+            kind=kind,
+            mode=_number(header[100:108], "mode") & 0o7777,
+            uid=_pax_int(pax, "uid", _number(header[108:116], "uid"), _ID_MAX),
+            gid=_pax_int(pax, "gid", _number(header[116:124], "gid"), _ID_MAX),
+            size=size if kind is EntryKind.FILE else 0,
+            mtime_ns=_mtime_ns(header, pax),
+            target=_decode(raw_target),
+            device=device,
+            extents=(sparse.Extent(0, size),) if kind is EntryKind.FILE else (),
+            xattrs={
+                key.removeprefix(_XATTR_PREFIX): value for key, value in pax.items() if key.startswith(_XATTR_PREFIX)
+            },
+        )
+
+
+def _malformed(why: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the tar archive is malformed: {why}; copy or make it again")
+
+
+def _decode(raw: bytes) -> str:
+    return raw.decode("utf-8", "surrogateescape")
+
+
+def _text(raw: bytes) -> bytes:
+    return raw.partition(b"\0")[0]
+
+
+def _ustar_name(header: bytes) -> bytes:
+    name = _text(header[:100])
+    # GNU's older format has other fields where POSIX ustar has the prefix.
+    prefix = _text(header[345:500]) if header[257:263] == b"ustar\0" else b""
+    return prefix + b"/" + name if prefix else name
+
+
+def _check_sum(block: bytes) -> None:
+    stored = _number(block[148:156], "checksum")
+    blank = block[:148] + b" " * 8 + block[156:]
+    if stored == sum(blank):
+        return
+    # Some old writers summed signed characters.
+    if stored != sum(byte - 256 if byte > 127 else byte for byte in blank):
+        raise _malformed("a header's checksum is wrong")
+
+
+def _number(raw: bytes, what: str) -> int:
+    """An octal field, or GNU's base-256 form when the first bit is set."""
+    if raw[0] & 0x80:
+        value = int.from_bytes(bytes([raw[0] & 0x7F]) + raw[1:], "big")
+        if raw[0] & 0x40:
+            value -= 1 << (8 * len(raw) - 1)
+    else:
+        digits = raw.strip(b" \0").partition(b"\0")[0].strip()
+        try:
+            value = int(digits, 8) if digits else 0
+        except ValueError:
+            raise _malformed(f"a header's {what} is not a number") from None
+    if what != "mtime" and not 0 <= value <= _SIZE_MAX:
+        raise _malformed(f"a header's {what} is out of range")
+    return value
+
+
+def _gnu_map(raw: bytes) -> list[int]:
+    """The offsets and sizes in one block of an old GNU sparse map; unused fields start with a NUL."""
+    fields = (raw[start : start + _GNU_NUMBER_BYTES] for start in range(0, len(raw), _GNU_NUMBER_BYTES))
+    return [_number(number, "sparse map") for number in fields if number[0]]
+
+
+def _pax_records(body: bytes) -> dict[str, bytes]:
+    """The records of an extended header: a length, a space, key=value, a line feed."""
+    records: dict[str, bytes] = {}
+    sparse_map: list[bytes] = []
+    while body:
+        digits, space, _ = body.partition(b" ")
+        if not space or not digits.isdigit() or len(digits) > 9:
+            raise _malformed("a pax record has no length")
+        length = int(digits)
+        record = body[len(digits) + 1 : length]
+        key, equals, value = record.partition(b"=")
+        if length > len(body) or not record.endswith(b"\n") or not equals or not key:
+            raise _malformed("a pax record is cut off")
+        records[_decode(key)] = value[:-1]
+        if key in (b"GNU.sparse.offset", b"GNU.sparse.numbytes"):  # format 0.0 repeats these keys
+            sparse_map.append(value[:-1])
+        body = body[length:]
+    if sparse_map:
+        records[_SPARSE_MAP] = b",".join(sparse_map)
+    return records
+
+
+def _pax_int(pax: Mapping[str, bytes], key: str, otherwise: int, maximum: int) -> int:
+    raw = pax.get(key)
+    if not raw:
+        value = otherwise
+    elif raw.isdigit() and len(raw) < 20:
+        value = int(raw)
+    else:
+        raise _malformed(f"a pax record's {key} is not a number")
+    if value > maximum:
+        raise _malformed(f"an entry's {key} is out of range")
+    return value
+
+
+def _mtime_ns(header: bytes, pax: Mapping[str, bytes]) -> int:
+    raw = pax.get("mtime")
+    try:
+        seconds = Decimal(raw.decode("ascii")) if raw else Decimal(_number(header[136:148], "mtime"))
+    except (InvalidOperation, UnicodeDecodeError):
+        raise _malformed("a pax record's mtime is not a number") from None
+    if not seconds.is_finite() or seconds.copy_abs() >= 2**63:
+        raise _malformed("an entry's time is out of range")
+    return int(seconds * 1_000_000_000) if abs(seconds) <= _TIME_MAX_S else 0  # containerd resets such times too

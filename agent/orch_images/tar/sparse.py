@@ -1,0 +1,68 @@
+"""Sparse files in tar archives (GNU tar manual, appendix "Sparse Formats")."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from orch_images.errors import ArchiveRefused
+
+_DIGITS_MAX = 19
+
+
+@dataclass(frozen=True, slots=True)
+class Extent:
+    """A part of a file that the archive stores. Everything between extents is a hole."""
+
+    offset: int
+    size: int
+
+
+def checked_extents(numbers: Sequence[int], *, file_bytes: int, stored_bytes: int) -> tuple[Extent, ...]:
+    """Turn alternating offsets and sizes into non-empty extents.
+
+    Raises:
+        ArchiveRefused: the extents overlap, exceed the file, or do not add up to the stored data.
+    """
+    if len(numbers) % 2:
+        raise _invalid("an offset has no size")
+    extents = tuple(map(Extent, numbers[::2], numbers[1::2]))
+    end = 0
+    for extent in extents:
+        if extent.offset < end or extent.offset + extent.size > file_bytes:
+            raise _invalid("its extents overlap or exceed the file")
+        end = extent.offset + extent.size
+    if sum(extent.size for extent in extents) != stored_bytes:
+        raise _invalid("it does not match the stored data")
+    return tuple(extent for extent in extents if extent.size)
+
+
+def parse_pax_map(text: bytes) -> list[int]:
+    """Parse the comma-separated map of formats 0.0 and 0.1.
+
+    Raises:
+        ArchiveRefused: the map is malformed.
+    """
+    return [_decimal(field) for field in text.split(b",")] if text else []
+
+
+def read_inline_map(next_block: Callable[[], bytes]) -> list[int]:
+    """Read the map of format 1.0, which precedes the data: a count, then one number per line.
+
+    Raises:
+        ArchiveRefused: the map is malformed.
+    """
+    lines: list[bytes] = []
+    partial = b""
+    while not lines or len(lines) <= 2 * _decimal(lines[0]):
+        *complete, partial = (partial + next_block()).split(b"\n")
+        lines += complete
+    return [_decimal(line) for line in lines[1 : 1 + 2 * _decimal(lines[0])]]
+
+
+def _decimal(field: bytes) -> int:
+    if not field.isdigit() or len(field) > _DIGITS_MAX:
+        raise _invalid("a field is not a number")
+    return int(field)
+
+
+def _invalid(why: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the map of a sparse file in the archive is invalid: {why}; create the archive again")

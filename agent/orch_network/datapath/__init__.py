@@ -1,0 +1,1 @@
+"""How packets travel: routers, overlays, load balancing and task namespaces."""

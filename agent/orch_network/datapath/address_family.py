@@ -1,0 +1,151 @@
+"""One address family of a network on this node: subnet, gateway, uplink addresses, rules, balancing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, mac_of, parse_address, parse_subnet
+from orch_network.datapath.balancing import Balancing, Changes
+from orch_network.datapath.rules import ROUTER_BACKENDS, ROUTER_PUBLISHED, Ruleset, router_ruleset
+from orch_network.datapath.tables import change_elements, install, repair_elements, repair_ruleset
+from orch_network.errors import KernelError
+from orch_network.kernel import conntrack
+from orch_network.kernel.nftables import Nftables
+from orch_network.protocol import Network
+
+
+@dataclass(frozen=True, slots=True)
+class Uplink:
+    """The pair of addresses between the node and a router, number ``index`` of the pool of each family."""
+
+    index: int
+
+    def node_address(self, family: Family) -> bytes:
+        """The node's end."""
+        return self._address(family, 1)
+
+    def router_address(self, family: Family) -> bytes:
+        """The router's end: where the node sends what is published."""
+        return self._address(family, 2)
+
+    @property
+    def node_mac(self) -> bytes:
+        """The MAC of the node's end."""
+        return mac_of(self.node_address(IPV4))
+
+    @property
+    def router_mac(self) -> bytes:
+        """The MAC of the router's end."""
+        return mac_of(self.router_address(IPV4))
+
+    @staticmethod
+    def prefix_length(family: Family) -> int:
+        """That of both ends."""
+        return family.bits - 2
+
+    def _address(self, family: Family, host: int) -> bytes:
+        pool = limits.UPLINK_POOL if family is IPV4 else limits.UPLINK_POOL6
+        return (int.from_bytes(pool, "big") + 4 * self.index + host).to_bytes(family.size_bytes, "big")
+
+
+class Side:
+    """What a router has once per address family. ``node_name`` is how this node is known to tasks, b"" if it is not."""
+
+    def __init__(self, family: Family, network: Network, uplink: Uplink) -> None:
+        self.family = family
+        self.subnet: Subnet = parse_subnet(family.pick(network.subnet, network.subnet6), "subnet", family)
+        self.extra_subnets: tuple[Subnet, ...] = ()
+        self.update_subnets(network)
+        self.gateway = parse_address(family.pick(network.gateway, network.gateway6), "gateway", family)
+        self.uplink_address = uplink.router_address(family)
+        self.next_hop = uplink.node_address(family)
+        self.balancing = Balancing(family)
+        self.node_name = b""
+        self._what = f"balance network {network.name}"
+        self._internal = network.internal
+        self._cloud_metadata = network.cloud_metadata
+        self._nftables: Nftables
+
+    def update_subnets(self, network: Network) -> None:
+        """Takes over the subnets that were added to the network."""
+        if self.family is IPV4:
+            self.extra_subnets = tuple(parse_subnet(text, "subnet") for text in network.extra_subnets)
+
+    @property
+    def subnets(self) -> tuple[Subnet, ...]:
+        """All subnets of this family."""
+        return (self.subnet, *self.extra_subnets)
+
+    def __contains__(self, address: bytes) -> bool:
+        return address in self.subnet or any(address in subnet for subnet in self.extra_subnets)
+
+    def ruleset(self) -> Ruleset:
+        """The constant rules."""
+        return router_ruleset(
+            self.subnets,
+            self.gateway,
+            self.uplink_address,
+            internal=self._internal,
+            underlay=self.node_name,
+            cloud_metadata=self._cloud_metadata,
+        )
+
+    def open(self, nftables: Nftables) -> None:
+        """Use the router's packet filter."""
+        self._nftables = nftables.of(self.family)
+
+    def install(self) -> None:
+        """Make the table of a new router."""
+        install(self._nftables, self.ruleset())
+
+    def learn(self) -> None:
+        """Take the owners of slots from the kernel: a restart moves no flow."""
+        for set_name in (ROUTER_BACKENDS, ROUTER_PUBLISHED):
+            self.balancing.learn(self._nftables.elements(limits.TABLE, set_name))
+
+    def change(self, changes: Changes) -> None:
+        """Make a change of the balancing, in one atomic batch."""
+        batch = self._nftables.batch(self._what)
+        for set_name, (before, after) in changes.items():
+            change_elements(batch, set_name, before, after)
+        try:
+            self._nftables.commit(batch)
+        except KernelError:
+            # Somebody changed the table by hand, so the difference does not apply: compare with what is there.
+            self.repair_table()
+
+    def repair_table(self) -> list[tuple[str, str]]:
+        """Make rules and elements what they should be; returns (kind, what was wrong)."""
+        found = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
+        elements = repair_elements(self._nftables, self.balancing.wanted_elements())
+        return found + [("router-elements", text) for text in elements]
+
+    def tracked_addresses(self) -> set[bytes]:
+        """The addresses of this network that have tracked flows."""
+        tracked = conntrack.tracked_addresses(self._nftables.netlink, self.family)
+        return {address for address in tracked if address in self}
+
+    def forget_stale_flows(self, gone: Collection[bytes], *, spare_unanswered: bool) -> conntrack.Forgotten:
+        """Drop tracked flows of removed backends, and all of addresses that nobody has any longer."""
+        stale = self.balancing.take_stale()
+        gone = {address for address in gone if len(address) == self.family.size_bytes}
+        if not stale and not gone:
+            return conntrack.Forgotten()
+        netlink = self._nftables.netlink
+        forgotten = conntrack.forget_flows(netlink, self.family, stale, gone, spare_unanswered=spare_unanswered)
+        if forgotten.spared:
+            self.balancing.keep_stale(stale)
+        return forgotten
+
+
+def sides_of(network: Network, uplink: Uplink) -> tuple[Side, ...]:
+    """The families that a network has."""
+    wanted = ((IPV4, network.subnet), (IPV6, network.subnet6))
+    return tuple(Side(family, network, uplink) for family, subnet in wanted if subnet)
+
+
+def covering(sides: Iterable[Side], address: bytes) -> Side | None:
+    """The side whose subnet has an address."""
+    return next((side for side in sides if address in side), None)

@@ -1,0 +1,260 @@
+"""Which backend serves each slot of a network's virtual addresses and published ports, in one address family. Pure.
+
+Each change returns what it means for the router's sets: for each set by name the elements before and after.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from orch_network import limits
+from orch_network.addresses import IPV4, Family, family_of, format_address, parse_address
+from orch_network.datapath import slots
+from orch_network.datapath.rules import (
+    ROUTER_BACKENDS,
+    ROUTER_HAIRPIN,
+    ROUTER_PUBLISHED,
+    port_word,
+    port_words,
+    read_slot_word,
+    slot_word,
+)
+from orch_network.protocol import PublishedPort, Service
+
+Owners = tuple[bytes | None, ...]
+Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]
+
+
+@dataclass(slots=True)
+class Balanced:
+    """A virtual address, or a published port, and who serves it; ``holder`` is the service that has the address."""
+
+    owners: Owners
+    members: tuple[bytes, ...] = ()
+    holder: str = ""
+
+
+class Balancing:
+    """The services and ports of one network, and who serves them."""
+
+    def __init__(self, family: Family = IPV4) -> None:
+        self._family = family
+        self.services: dict[str, Service] = {}
+        self.ports: dict[tuple[str, int], PublishedPort] = {}
+        self._vips: dict[bytes, Balanced] = {}
+        self._published: dict[tuple[str, int], tuple[int, Balanced]] = {}
+        self._learned: dict[bytes, list[bytes | None]] = {}
+        self._hairpin: Counter[bytes] = Counter()
+        self._stale_backends: set[bytes] = set()
+
+    def learn(self, elements: Mapping[bytes, bytes]) -> None:
+        """Take the owners of slots from the kernel's elements of one set: a restart moves no flow."""
+        for key, data in elements.items():
+            owners = self._learned.setdefault(key[:-4], [None] * limits.SLOTS)
+            slot = read_slot_word(key[-4:])
+            if slot < limits.SLOTS:
+                owners[slot] = data[: self._family.size_bytes]
+
+    def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
+        """After a restart: want these again, with the slots as they were learned."""
+        for service in services:
+            self.services[service.id] = service
+            self._hairpin.update(self._hairpin_addresses(service))
+            self._assign_vip(service)
+        for key, port in ports.items():
+            self._assign_port(key, port)
+        self.ports = dict(ports)
+        self._learned.clear()
+
+    def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> Changes:
+        """Replace services and remove others. What it costs depends on these alone."""
+        vips: dict[bytes, Owners] = {}
+        hairpins: dict[bytes, bool] = {}
+        for service_id in removed:
+            if service_id in self.services:
+                self._replace(self.services.pop(service_id), None, vips, hairpins)
+        for service in changed:
+            previous = self.services.get(service.id)
+            self.services[service.id] = service
+            self._replace(previous, service, vips, hairpins)
+        before: dict[bytes, bytes] = {}
+        after: dict[bytes, bytes] = {}
+        for vip, old in vips.items():
+            now = self._vips.get(vip)
+            _add_differences(vip, old, now.owners if now is not None else (None,) * limits.SLOTS, before, after)
+        return {
+            ROUTER_BACKENDS: (before, after),
+            ROUTER_HAIRPIN: (
+                {address * 2: b"" for address, was in hairpins.items() if was and address not in self._hairpin},
+                {address * 2: b"" for address, was in hairpins.items() if not was and address in self._hairpin},
+            ),
+        }
+
+    def _replace(
+        self, old: Service | None, new: Service | None, vips: dict[bytes, Owners], hairpins: dict[bytes, bool]
+    ) -> None:
+        """Take one service in; notes how what it touches was before, unless that is noted already."""
+        old_vip, new_vip = (self._vip(service) if service is not None else b"" for service in (old, new))
+        for vip in filter(None, (old_vip, new_vip)):
+            present = self._vips.get(vip)
+            vips.setdefault(vip, present.owners if present is not None else (None,) * limits.SLOTS)
+        if old_vip and old_vip != new_vip:
+            self._drop_vip(old_vip)
+        if new is not None:
+            self._assign_vip(new)
+        before = set(self._hairpin_addresses(old)) if old is not None else set()
+        after = set(self._hairpin_addresses(new)) if new is not None else set()
+        for addresses, by in ((before - after, -1), (after - before, 1)):
+            for address in addresses:
+                hairpins.setdefault(address, address in self._hairpin)
+                self._hairpin[address] += by
+                if not self._hairpin[address]:
+                    del self._hairpin[address]
+
+    def holder_of(self, vip: str) -> str | None:
+        """The service that has a virtual address; None if it is free, or of the other family."""
+        balanced = self._vips.get(parse_address(vip, "vip"))
+        return balanced.holder if balanced is not None else None
+
+    def _vip(self, service: Service) -> bytes:
+        """The service's virtual address of this family; empty if it has none."""
+        text = self._family.pick(service.vip, service.vip6)
+        return parse_address(text, "vip") if text else b""
+
+    def _endpoints(self, service: Service) -> list[bytes]:
+        pick = self._family.pick
+        texts = [text for each in service.endpoints if (text := pick(each.address, each.address6))]
+        if service.avoided:
+            texts = [text for text in texts if text not in service.avoided] or texts
+        return [parse_address(text, "endpoint") for text in texts]
+
+    def _hairpin_addresses(self, service: Service) -> list[bytes]:
+        """Endpoints that may be balanced to themselves."""
+        return self._endpoints(service) if self._vip(service) else []
+
+    def _assign_vip(self, service: Service) -> None:
+        vip = self._vip(service)
+        if not vip:
+            return
+        previous = self._vips.get(vip)
+        members = tuple(sorted(set(self._endpoints(service))))
+        owners = _next_owners(previous, members, self._learned.get(vip, ()))
+        if previous is not None:
+            self._stale_backends |= set(previous.members) - set(members)
+        self._vips[vip] = Balanced(owners, members, service.id)
+
+    def _drop_vip(self, vip: bytes) -> None:
+        balanced = self._vips.pop(vip, None)
+        if balanced is not None:
+            self._stale_backends |= set(balanced.members)
+
+    def _backend_elements(self, vip: bytes) -> dict[bytes, bytes]:
+        balanced = self._vips.get(vip)
+        return _slot_elements(vip, balanced.owners) if balanced is not None else {}
+
+    def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> Changes:
+        """Replace the ports that lead into this network, by (protocol, published)."""
+        before = self._published_elements()
+        for key in self._published.keys() - ports.keys():
+            self._stale_backends |= set(self._published.pop(key)[1].members)
+        for key, port in ports.items():
+            self._assign_port(key, port)
+        self.ports = dict(ports)
+        return {ROUTER_PUBLISHED: (before, self._published_elements())}
+
+    def put_port(self, port: PublishedPort) -> Changes:
+        """Add or replace one port."""
+        key = (port.protocol, port.published)
+        before = self._port_elements(key)
+        self._assign_port(key, port)
+        self.ports[key] = port
+        return {ROUTER_PUBLISHED: (before, self._port_elements(key))}
+
+    def remove_port(self, key: tuple[str, int]) -> Changes:
+        """Remove one port; one that is gone is fine."""
+        before = self._port_elements(key)
+        if self.ports.pop(key, None) is not None:
+            self._stale_backends |= set(self._published.pop(key)[1].members)
+            return {ROUTER_PUBLISHED: (before, {})}
+        return {}
+
+    def _assign_port(self, key: tuple[str, int], port: PublishedPort) -> None:
+        addresses = {parse_address(address, "endpoint") for address in port.endpoints}
+        members = tuple(sorted(address for address in addresses if family_of(address) is self._family))
+        previous = self._published.get(key)
+        learned = self._learned.get(port_words(*key), ())
+        owners = _next_owners(previous[1] if previous is not None else None, members, learned)
+        if previous is not None:
+            self._stale_backends |= set(previous[1].members) - set(members)
+        self._published[key] = (port.target, Balanced(owners, members))
+
+    def _port_elements(self, key: tuple[str, int]) -> dict[bytes, bytes]:
+        if key not in self._published:
+            return {}
+        target, balanced = self._published[key]
+        suffix = port_word(target)
+        elements = _slot_elements(port_words(*key), balanced.owners)
+        return {element: address + suffix for element, address in elements.items()}
+
+    def _published_elements(self) -> dict[bytes, bytes]:
+        return {element: data for key in self._published for element, data in self._port_elements(key).items()}
+
+    def wanted_elements(self) -> dict[str, dict[bytes, bytes]]:
+        """All elements by set."""
+        backends: dict[bytes, bytes] = {}
+        for service in self.services.values():
+            backends.update(self._backend_elements(self._vip(service)))
+        return {
+            ROUTER_BACKENDS: backends,
+            ROUTER_PUBLISHED: self._published_elements(),
+            ROUTER_HAIRPIN: {address * 2: b"" for address in +self._hairpin},
+        }
+
+    def take_stale(self) -> set[bytes]:
+        """The backends that have been removed since the last call and serve nothing else."""
+        if not self._stale_backends:
+            return set()
+        stale = {address for address in self._stale_backends if address not in self._hairpin}
+        self._stale_backends = set()
+        return stale.difference(*(balanced.members for _, balanced in self._published.values()))
+
+    def keep_stale(self, backends: set[bytes]) -> None:
+        """Have ``take_stale`` return them again."""
+        self._stale_backends |= backends
+
+    def overfull(self) -> list[str]:
+        """The virtual addresses with more backends than slots."""
+        return [format_address(vip) for vip, each in self._vips.items() if len(each.members) > limits.SLOTS]
+
+
+def _next_owners(previous: Balanced | None, members: tuple[bytes, ...], learned: Sequence[bytes | None]) -> Owners:
+    """Who serves each slot from now on. One that takes the place of another is the common case, in each update."""
+    if previous is None:
+        return slots.assign(learned, members)
+    if previous.members == members:
+        return previous.owners
+    if len(previous.members) == len(members) <= limits.SLOTS:
+        old, new = set(previous.members), set(members)
+        return slots.hand_over(previous.owners, sorted(old - new), sorted(new - old))
+    return slots.assign(previous.owners, members)
+
+
+def _add_differences(
+    prefix: bytes, old: Owners, new: Owners, before: dict[bytes, bytes], after: dict[bytes, bytes]
+) -> None:
+    """The elements of the slots whose owner changes."""
+    if old is new:
+        return
+    for slot, (was, now) in enumerate(zip(old, new, strict=True)):
+        if was != now:
+            key = prefix + slot_word(slot)
+            if was is not None:
+                before[key] = was
+            if now is not None:
+                after[key] = now
+
+
+def _slot_elements(prefix: bytes, owners: Owners) -> dict[bytes, bytes]:
+    return {prefix + slot_word(slot): owner for slot, owner in enumerate(owners) if owner is not None}

@@ -1,0 +1,167 @@
+"""Networks of the drivers macvlan and ipvlan: tasks stand on the wire of one of the node's interfaces.
+
+Such a network has a router like any other, which keeps its services and is looked after in the same way, but no task
+goes through it: a task's link is made on the node's interface, with an address of the subnet that is there.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from orch_network.addresses import family_of, mac_of
+from orch_network.datapath.address_family import Side, Uplink
+from orch_network.datapath.router import Router
+from orch_network.datapath.task_link import LinkPlace, TaskLink
+from orch_network.errors import Conflict, KernelError
+from orch_network.kernel import netns, sublinks
+from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
+from orch_network.protocol import Network
+from orch_network.wire import Wire
+
+_ALIAS = "orch"
+"""Marks the VLAN interfaces that were made here, and so may be removed."""
+
+
+class Wires:
+    """The node's interfaces that networks stand on. VLAN interfaces are made for the first and go with the last one."""
+
+    def __init__(self) -> None:
+        self._link = NetlinkSocket(NETLINK_ROUTE)
+        self._wanted: dict[str, str] = {}
+
+    def want(self, network_id: str, parent: str) -> None:
+        """A network stands on an interface from now on."""
+        self._wanted[network_id] = parent
+
+    def release(self, network_id: str) -> None:
+        """A network is gone; its interface goes if it was made for it and no other needs it."""
+        self._wanted.pop(network_id, None)
+        self.remove_stale()
+
+    def remove_stale(self) -> list[tuple[str, str]]:
+        """Remove VLAN interfaces that were made here and that nothing needs; returns (kind, what was wrong)."""
+        stale = [
+            link.name
+            for link in rt.links_by_name(self._link).values()
+            if link.alias == _ALIAS and link.name not in self._wanted.values()
+        ]
+        self._link.execute([rt.delete_link(name) for name in stale])
+        return [("stale-vlan", f"interface {name} belongs to no network") for name in stale]
+
+    def parent(self, name: str) -> rt.Link:
+        """An interface of the node; ``eth0.10`` is made on eth0 if it is not there."""
+        links = rt.links_by_name(self._link)
+        found = links.get(name)
+        if found is not None:
+            return found
+        base, dot, number = name.rpartition(".")
+        below = links.get(base) if dot and number.isdecimal() and 0 < int(number) < 4095 else None
+        if below is None:
+            raise Conflict(f"this node has no interface {name}: make it, or name another parent")
+        self._link.execute(sublinks.create_vlan(name, below.index, int(number), _ALIAS))
+        made = rt.links_by_name(self._link).get(name)
+        if made is None:
+            raise KernelError(f"find interface {name}", errno.ENODEV)
+        return made
+
+    def attach(self, wire: Wire, mac: bytes, mtu: int, there: LinkPlace) -> None:
+        """Make a task's link."""
+        parent = self.parent(wire.parent)
+        wanted = sublinks.Sublink(
+            kind=wire.kind,
+            mode=wire.mode,
+            parent=parent.index,
+            name=there.name,
+            index=there.index,
+            mac=mac,
+            mtu=min(mtu, parent.mtu),
+            netns_fd=there.netns_fd,
+        )
+        self._link.execute([sublinks.create(wanted)])
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What a segment shares with the others of its node; ``task_path`` tells where a task's namespace is mounted."""
+
+    wires: Wires
+    namespaces: netns.Namespaces
+    task_path: Callable[[str], str]
+
+
+class Segment(Router):
+    """The part of a wire that this node's tasks of one network stand on."""
+
+    def __init__(self, network: Network, uplink: Uplink, path: str, link_name: str, around: Surroundings) -> None:
+        super().__init__(network, uplink, path, link_name)
+        wire = network.wire
+        assert wire is not None
+        self._wire = wire
+        self._around = around
+        around.wires.want(network.id, wire.parent)
+
+    def wire_gateway(self, side: Side) -> bytes | None:
+        """The gateway on the wire; an internal network has no way out."""
+        return b"" if self.network.internal else side.gateway
+
+    @property
+    def links_ahead(self) -> bool:
+        """Not on a wire: a link is somebody there."""
+        return False
+
+    def attach(self, task_id: str, addresses: tuple[bytes, ...], there: LinkPlace, spare: int = 0) -> None:
+        """Make a task's link on the node's interface."""
+        assert not spare
+        self._around.wires.attach(self._wire, mac_of(addresses[0]), self.network.mtu, there)
+        self._hold(task_id, addresses)
+
+    def _hold(self, task_id: str, addresses: tuple[bytes, ...]) -> None:
+        self.tasks[task_id] = TaskLink(task_id, addresses, 0)
+        self.task_of_address.update(dict.fromkeys(addresses, task_id))
+
+    def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
+        """After a restart: what is missing inside the task's namespace is found when that is looked at."""
+        self._hold(task_id, addresses)
+        return True
+
+    def has_link(self, task_id: str) -> bool:
+        """There is no end of it here: see ``adopt``."""
+        return task_id in self.tasks
+
+    def cut_off(self, task_id: str) -> None:
+        """Remove a task's link, which ``detach`` does at once."""
+        self.detach(task_id)
+
+    def detach(self, task_id: str) -> None:
+        """Remove a task's link at once: a namespace may linger, and its address may be another task's by then."""
+        held = self.tasks.pop(task_id, None)
+        if held is None:
+            return
+        for address in held.addresses:
+            self.task_of_address.pop(address, None)
+        path = self._around.task_path(task_id)
+        if not self._around.namespaces.is_namespace(path):
+            return
+        fd = netns.open_namespace(path)
+        try:
+            with self._around.namespaces.inside(fd):
+                link = NetlinkSocket(NETLINK_ROUTE)
+        finally:
+            os.close(fd)
+        try:
+            first = held.addresses[0]
+            present = map(rt.read_address, link.dump(rt.list_addresses(family_of(first))))
+            holders = {index for index, address, _ in present if address == first}
+            links = rt.links_by_name(link).values()
+            link.execute([rt.delete_link(each.name) for each in links if each.index in holders])
+        finally:
+            link.close()
+
+    def leave_node(self) -> None:
+        """Let go of the interface as well."""
+        super().leave_node()
+        self._around.wires.release(self.network.id)

@@ -1,0 +1,140 @@
+"""How a network's router reaches other nodes: its VXLAN device, and the kernel's entries for remote tasks and nodes.
+
+One route per remote task. Per remote node one neighbour and one forwarding entry, whose MAC follows from the node's
+address, and one route for answers to the clients that come through that node. Nothing is learnt.
+
+The underlay is IPv4 or IPv6, whatever the network is. In each family of the network a node has a name: an address that
+is the next hop to its tasks, and the client of those whom it sends calls to.
+"""
+
+from __future__ import annotations
+
+from _blake2 import blake2b
+from collections.abc import Collection, Container, Sequence
+
+from orch_network import limits
+from orch_network.addresses import IPV6, Family, family_of, format_address, mac_of, parse_address
+from orch_network.datapath.remotes import Difference, Remotes
+from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel import vxlan
+from orch_network.kernel.netlink import NetlinkSocket, Request
+from orch_network.protocol import Network
+
+MESH_TABLE = 101
+"""The routing table that knows the other nodes, for answers alone: to a task a node's address is the node's own."""
+
+
+def node_name(node: bytes, family: Family) -> bytes:
+    """How a node is known inside a network: by its underlay address, or by one that follows from it.
+
+    Where that is a digest, in 240.0.0.0/4 (which nobody uses), it happens in one of 50,000 clusters of a hundred nodes
+    that two are alike.
+    """
+    if len(node) == family.size_bytes:
+        return node
+    if family is IPV6:
+        return limits.NODE_NAMES6 + node
+    number = int.from_bytes(blake2b(node, digest_size=4).digest(), "big")
+    return (0xF0000000 + number % 0x0F000000).to_bytes(4, "big")
+
+
+class Overlay:
+    """The part of a router that leads to other nodes. ``index`` is the VXLAN device's, 0 while there is none."""
+
+    def __init__(self, network: Network, families: Sequence[Family]) -> None:
+        self._families = families
+        self.remotes = Remotes()
+        self.index = 0
+        self._left_routes: dict[bytes, bytes] = {}
+        self._left_nodes: set[bytes] = set()
+        self.move(network)
+
+    def move(self, network: Network) -> None:
+        """Be carried as the network says: ``wanted`` is the device, None for a network that ends at this node."""
+        self.wanted: vxlan.Vxlan | None = None
+        if network.vni:
+            self.wanted = vxlan.Vxlan(network.vni, parse_address(network.underlay, "underlay"), network.vxlan_port)
+
+    def _route(self, address: bytes, node: bytes) -> rt.Route:
+        family = family_of(address)
+        return rt.Route(address, family.bits, self.index, node_name(node, family))
+
+    def _answer_routes(self, node: bytes) -> list[rt.Route]:
+        return [
+            rt.Route(node_name(node, family), family.bits, self.index, table=MESH_TABLE) for family in self._families
+        ]
+
+    def _neighbours(self, node: bytes) -> list[rt.Neighbour]:
+        return [rt.Neighbour(self.index, node_name(node, family), mac_of(node)) for family in self._families]
+
+    def _forwarding(self, node: bytes) -> vxlan.Forwarding:
+        return vxlan.Forwarding(self.index, mac_of(node), node)
+
+    # ---- changes ---------------------------------------------------------------------------------------------------
+    def open_ways(self, difference: Difference, local: Container[bytes]) -> list[Request]:
+        """What makes new remote tasks reachable; an address that is ``local`` still stays with its link."""
+        if not self.index:
+            return []
+        requests: list[Request] = []
+        for node in difference.nodes_new:
+            requests += [rt.replace_neighbour(each) for each in self._neighbours(node)]
+            requests.append(vxlan.replace_forwarding(self._forwarding(node)))
+            requests += [rt.replace_route(each) for each in self._answer_routes(node)]
+        routes = difference.routes_set.items()
+        return requests + [rt.replace_route(self._route(*route)) for route in routes if route[0] not in local]
+
+    def leave_ways(self, difference: Difference) -> None:
+        """Note the ways to tasks that have gone. Balancers may lead there for a moment yet: they are closed later."""
+        self._left_routes.update(difference.routes_gone)
+        self._left_nodes |= difference.nodes_gone
+
+    @property
+    def left(self) -> Collection[bytes]:
+        """The addresses of remote tasks that have gone, until ``close_left_ways``."""
+        return self._left_routes.keys()
+
+    def close_left_ways(self) -> list[Request]:
+        """What makes tasks that have gone unreachable, and forgets nodes that are of no more use."""
+        routes = [route for route in self._left_routes.items() if route[0] not in self.remotes.routes]
+        nodes = self._left_nodes - set(self.remotes.nodes)
+        self._left_routes, self._left_nodes = {}, set()
+        if not self.index:
+            return []
+        requests = [rt.delete_route(self._route(*route)) for route in routes]
+        for node in nodes:
+            requests += [rt.delete_route(each) for each in self._answer_routes(node)]
+            requests.append(vxlan.delete_forwarding(self._forwarding(node)))
+            requests += [rt.delete_neighbour(each) for each in self._neighbours(node)]
+        return requests
+
+    def reopen_way(self, address: bytes) -> list[Request]:
+        """For an address that is local no longer: it may have passed on to another node before."""
+        node = self.remotes.routes.get(address)
+        return [rt.replace_route(self._route(address, node))] if node is not None and self.index else []
+
+    # ---- reconciliation --------------------------------------------------------------------------------------------
+    def wanted_routes(self, local: Container[bytes]) -> list[rt.Route]:
+        """All routes that lead over the device."""
+        if not self.index:
+            return []
+        routes = [route for node in self.remotes.nodes for route in self._answer_routes(node)]
+        return routes + [self._route(*route) for route in self.remotes.routes.items() if route[0] not in local]
+
+    def wanted_neighbours(self) -> set[rt.Neighbour]:
+        """All neighbours on the device."""
+        return {each for node in self.remotes.nodes for each in self._neighbours(node)} if self.index else set()
+
+    def repair_forwarding(self, link: NetlinkSocket) -> list[tuple[str, str]]:
+        """Make the device's forwarding entries what they should be; returns (kind, what was wrong)."""
+        if not self.index:
+            return []
+        read = (vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding()))
+        present = {entry for entry in read if entry is not None and entry.link == self.index}
+        wanted = {self._forwarding(node) for node in self.remotes.nodes}
+        link.execute([vxlan.delete_forwarding(entry) for entry in present - wanted])
+        link.execute([vxlan.replace_forwarding(entry) for entry in wanted - present])
+        missing = [("overlay-forwarding", f"no forwarding to {format_address(each.node)}") for each in wanted - present]
+        return missing + [
+            ("stale-forwarding", f"forwarding to {format_address(each.node)} leads nowhere")
+            for each in present - wanted
+        ]

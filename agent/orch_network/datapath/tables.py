@@ -1,0 +1,111 @@
+"""Making table ``orch`` of a namespace what it should be: rules by their tags, elements by comparison."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from orch_network.datapath.rules import Ruleset
+from orch_network.errors import KernelError
+from orch_network.kernel.nftables import Batch, Nftables
+from orch_network.limits import TABLE
+
+_TRIES: Final = 5
+_REPAIRED_AT_ONCE: Final = 4096
+"""Elements in one batch: it has to fit into the socket's buffer, and a thousand services have 120,000."""
+
+
+def install(nftables: Nftables, ruleset: Ruleset) -> None:
+    """Make the table in a namespace that has none, in one batch."""
+    batch = nftables.batch(f"install table {TABLE}")
+    batch.add_table(TABLE)
+    for number, element_set in enumerate(ruleset.sets, 1):
+        batch.add_set(TABLE, element_set, number)
+    for chain, _ in ruleset.chains:
+        batch.add_chain(TABLE, chain)
+    for chain, rules in ruleset.chains:
+        for rule in rules or ():
+            batch.add_rule(TABLE, chain.name, rule)
+    nftables.commit(batch)
+
+
+def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
+    """Restore chains, rules and sets that differ, in one batch; returns what was wrong. Chains of others stay."""
+    if TABLE not in nftables.tables():
+        install(nftables, ruleset)
+        return [f"table {TABLE} was missing"]
+    chains, tags, sets = nftables.chains(TABLE), nftables.rule_tags(TABLE), nftables.sets(TABLE)
+    batch = nftables.batch(f"repair table {TABLE}")
+    found: list[str] = []
+    for number, element_set in enumerate(ruleset.sets, 1):
+        if element_set.name not in sets:
+            found.append(f"set {element_set.name} was missing")
+            batch.add_set(TABLE, element_set, number)
+    for chain, _ in ruleset.chains:
+        present = chains.get(chain.name)
+        if present == chain:
+            continue
+        found.append(f"chain {chain.name} was {'missing' if present is None else 'of another kind'}")
+        if present is not None:
+            batch.flush_chain(TABLE, chain.name)
+            batch.delete_chain(TABLE, chain.name)
+            tags.pop(chain.name, None)
+        batch.add_chain(TABLE, chain)
+    for chain, rules in ruleset.chains:
+        if rules is None or tags.get(chain.name, []) == [rule.tag for rule in rules]:
+            continue
+        if chains.get(chain.name) == chain:
+            found.append(f"rules of chain {chain.name} differed")
+            batch.flush_chain(TABLE, chain.name)
+        for rule in rules:
+            batch.add_rule(TABLE, chain.name, rule)
+    nftables.commit(batch)
+    return found
+
+
+def change_elements(batch: Batch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:
+    """Add to ``batch`` what turns ``before`` into ``after``; returns how many elements differ."""
+    if before == after:
+        return 0
+    gone = [key for key, data in before.items() if after.get(key) != data]
+    new = {key: data for key, data in after.items() if before.get(key) != data}
+    if gone:
+        batch.delete_elements(TABLE, set_name, gone)
+    if new:
+        batch.add_elements(TABLE, set_name, new)
+    return len(set(gone) | set(new))
+
+
+def repair_elements(nftables: Nftables, wanted: Mapping[str, Mapping[bytes, bytes]]) -> list[str]:
+    """Make the elements of the named sets what they should be; returns what was wrong."""
+    different = {set_name: _repair_set(nftables, set_name, elements) for set_name, elements in wanted.items()}
+    return [f"{count} elements of {set_name} differed" for set_name, count in different.items() if count]
+
+
+def _repair_set(nftables: Nftables, set_name: str, wanted: Mapping[bytes, bytes]) -> int:
+    """Repair one set; returns how many of its elements differed."""
+    repaired = 0
+    for tries_left in reversed(range(_TRIES)):
+        present = nftables.elements(TABLE, set_name)
+        if present == wanted:
+            break
+        different = [key for key in present.keys() | wanted.keys() if present.get(key) != wanted.get(key)]
+        try:
+            for start in range(0, len(different), _REPAIRED_AT_ONCE):
+                keys = different[start : start + _REPAIRED_AT_ONCE]
+                batch = nftables.batch(f"repair elements of {set_name}")
+                change_elements(batch, set_name, _some(present, keys), _some(wanted, keys))
+                nftables.commit(batch)
+                repaired += len(keys)
+        except KernelError as failure:
+            # While the kernel makes room in a set that has grown, it lists it with gaps: what seems lost is there.
+            if failure.number != errno.EEXIST or not tries_left:
+                raise
+        else:
+            break
+    return repaired
+
+
+def _some(elements: Mapping[bytes, bytes], keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    return {key: elements[key] for key in keys if key in elements}

@@ -1,0 +1,394 @@
+"""A task's network namespace: made in advance, configured at attach, its resolver sockets."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of
+from orch_network.datapath.router import Router
+from orch_network.datapath.rules import task_ruleset
+from orch_network.datapath.tables import install, repair_ruleset
+from orch_network.datapath.task_link import LinkPlace
+from orch_network.errors import KernelError
+from orch_network.kernel import netns
+from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel.buffers import enlarge_buffers
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
+from orch_network.kernel.nftables import Nftables
+
+FIRST_LINK: Final = "eth0"
+_FIRST_INDEX = 100
+"""Link numbers inside a task: chosen by us, clear of the tunnel links that some kernels make in every namespace."""
+_LOOPBACK_INDEX = 1
+_IPV6_SETTINGS = (("addr_gen_mode", "1"), ("accept_ra", "0"), ("disable_ipv6", "0"))
+_RULE_MAIN, _FIRST_RULE, _FIRST_TABLE = 100, 101, 101
+
+
+@dataclass(slots=True)
+class ResolverSockets:
+    """The sockets at 127.0.0.11 inside a task's namespace, to which its port 53 is redirected."""
+
+    udp: socket.socket
+    tcp: socket.socket
+
+    def close(self) -> None:
+        """Close both, and with them their hold on the namespace."""
+        self.udp.close()
+        self.tcp.close()
+
+    def ports(self) -> tuple[int, int]:
+        """(UDP port, TCP port)."""
+        return self.udp.getsockname()[1], self.tcp.getsockname()[1]
+
+
+def open_resolver_sockets() -> ResolverSockets:
+    """Bind both sockets in the current namespace, whose loopback is up."""
+    with contextlib.ExitStack() as undo:
+        udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        undo.callback(udp.close)
+        enlarge_buffers(udp, limits.DNS_BUFFER_BYTES)
+        udp.bind((limits.DNS_ADDRESS, 0))
+        tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        undo.callback(tcp.close)
+        tcp.bind((limits.DNS_ADDRESS, 0))
+        tcp.listen(limits.DNS_MAX_TCP_PER_TASK)
+        undo.pop_all()
+        return ResolverSockets(udp, tcp)
+
+
+@dataclass(slots=True)
+class FreshNamespace:
+    """A namespace with loopback, resolver sockets and redirect. It has no links yet, or the first one of a network."""
+
+    fd: int
+    link: NetlinkSocket
+    sockets: ResolverSockets
+    router: Router | None = None
+    spare: int = 0
+    """The number of the link in that router."""
+
+    def close(self) -> None:
+        """Release the namespace and the sockets."""
+        if self.router is not None:
+            self.router.let_fade(self.spare)
+        self.release()
+        self.sockets.close()
+
+    def link_ahead(self, router: Router, namespaces: netns.Namespaces) -> None:
+        """Make the first link of a task that will be in the router's network."""
+        self.spare = router.link_spare(LinkPlace(FIRST_LINK, _FIRST_INDEX, self.fd))
+        self.router = router
+        if router.has_ipv6:
+            with namespaces.inside(self.fd):
+                _let_ipv6_onto(FIRST_LINK)
+        next_hops = [_next_hop(_FIRST_INDEX, family) for family in router.families]
+        self.link.execute([rt.set_link_up(_FIRST_INDEX, FIRST_LINK), *map(rt.replace_neighbour, next_hops)])
+        router.activate_link(self.spare)
+
+    def release(self) -> None:
+        """Release what only the attach needed."""
+        self.link.close()
+        os.close(self.fd)
+
+
+def make_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
+    """A new namespace, ready for its links."""
+    with contextlib.ExitStack() as undo, namespaces.inside_new() as fd:
+        link = NetlinkSocket(NETLINK_ROUTE)
+        undo.callback(link.close)
+        link.execute([rt.set_link_up(_LOOPBACK_INDEX, "lo")])
+        if netns.read_sysctl("ipv6/conf/default/disable_ipv6") == "0":
+            # Links of tasks are IPv4 only; ::1 on the loopback stays.
+            netns.write_sysctl("ipv6/conf/default/disable_ipv6", "1")
+        # Tasks may ping without the right to send any packet they like; not where a node without root has few groups.
+        with contextlib.suppress(KernelError):
+            netns.write_sysctl("ipv4/ping_group_range", "0 65535")
+        sockets = open_resolver_sockets()
+        undo.callback(sockets.close)
+        nftables = Nftables()
+        try:
+            install(nftables, task_ruleset(*sockets.ports()))
+        finally:
+            nftables.close()
+        undo.pop_all()
+        return FreshNamespace(fd, link, sockets)
+
+
+class NamespacePool:
+    """Namespaces made in idle moments. They hang on nothing but our fds, so they vanish with this process.
+
+    For the networks that tasks came to last some are linked in advance: a pair of links takes a third of an attach.
+    """
+
+    def __init__(self, namespaces: netns.Namespaces) -> None:
+        self._namespaces = namespaces
+        self._plain: deque[FreshNamespace] = deque()
+        self._linked: dict[str, tuple[Router, deque[FreshNamespace]]] = {}
+        """By network id, the one that was wanted last at the end."""
+
+    def expect(self, router: Router) -> None:
+        """Tasks of this network are likely to come."""
+        if not router.links_ahead:
+            return
+        network_id = router.network.id
+        self._linked[network_id] = self._linked.pop(network_id, (router, deque()))
+        if len(self._linked) > limits.POOL_NETWORKS:
+            self.forget(next(iter(self._linked)))
+
+    def forget(self, network_id: str) -> None:
+        """The network goes, or others are likelier."""
+        _, linked = self._linked.pop(network_id, (None, deque[FreshNamespace]()))
+        _close_all(linked)
+
+    def take(self, network_id: str = "") -> FreshNamespace:
+        """One that is linked to the network if there is one, else a plain one, else a new one."""
+        _, linked = self._linked.get(network_id, (None, None))
+        if linked:
+            return linked.popleft()
+        return self._plain.popleft() if self._plain else make_namespace(self._namespaces)
+
+    def refill_one(self) -> bool:
+        """Add one if some are missing; returns whether more are."""
+        if len(self._plain) < limits.POOL_SIZE:
+            self._plain.append(make_namespace(self._namespaces))
+            return True
+        for router, linked in self._linked.values():
+            if len(linked) < limits.POOL_SIZE:
+                fresh = make_namespace(self._namespaces)
+                try:
+                    fresh.link_ahead(router, self._namespaces)
+                except KernelError:
+                    fresh.close()
+                    raise
+                linked.append(fresh)
+                return True
+        return False
+
+    def close(self) -> None:
+        """Give all back."""
+        for network_id in list(self._linked):
+            self.forget(network_id)
+        _close_all(self._plain)
+
+
+def _close_all(ready: deque[FreshNamespace]) -> None:
+    while ready:
+        ready.popleft().close()
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """An address of a task, the subnet that it is in, and whether the family's default route is here.
+
+    With ``wire_gateway`` the interface stands on a wire, among its neighbours: that is the way out, b"" for none.
+    """
+
+    address: bytes
+    subnet: Subnet
+    is_default: bool
+    wire_gateway: bytes | None = None
+    #: Further subnets of the same network.
+    extra_subnets: tuple[Subnet, ...] = ()
+
+    @property
+    def family(self) -> Family:
+        """That of the address."""
+        return family_of(self.address)
+
+    @property
+    def gateway(self) -> bytes:
+        """The next hop; that to a router exists only as a permanent neighbour entry. Empty if there is none."""
+        if self.wire_gateway is not None:
+            return self.wire_gateway
+        return _gateway(self.family)
+
+    @property
+    def prefix_length(self) -> int:
+        """That of the address on its link: all others are reached by the router, or directly on a wire."""
+        return self.family.bits if self.wire_gateway is None else self.subnet.prefix_length
+
+
+@dataclass(frozen=True, slots=True)
+class InterfacePlan:
+    """One interface of a task, with a place in each family of its network."""
+
+    position: int
+    places: tuple[Place, ...]
+
+    @property
+    def name(self) -> str:
+        """The usual names, beginning with eth0."""
+        return f"eth{self.position}"
+
+    @property
+    def index(self) -> int:
+        """The number of the link inside the task."""
+        return _FIRST_INDEX + self.position
+
+    @property
+    def addresses(self) -> tuple[bytes, ...]:
+        """Its addresses; the first one gives it its MAC."""
+        return tuple(place.address for place in self.places)
+
+    @property
+    def next_hops(self) -> list[rt.Neighbour]:
+        """The neighbour entries that it needs."""
+        return [_next_hop(self.index, place.family) for place in self.places if place.wire_gateway is None]
+
+
+def _gateway(family: Family) -> bytes:
+    """What stands for the router in every task's namespace."""
+    return limits.GATEWAY_ADDRESS if family is IPV4 else limits.GATEWAY_ADDRESS6
+
+
+def _next_hop(index: int, family: Family) -> rt.Neighbour:
+    return rt.Neighbour(index, _gateway(family), limits.GATEWAY_MAC)
+
+
+def enable_ipv6(plan: Sequence[InterfacePlan]) -> None:
+    """In a task's namespace: let IPv6 onto the links that have it. No address but the given ones, no advertisements.
+
+    On a wire there is a link-local address as well: neighbours there are asked for, and may ask by it.
+    """
+    for each in plan:
+        for place in each.places:
+            if place.family is IPV6:
+                _let_ipv6_onto(each.name, _IPV6_SETTINGS if place.wire_gateway is None else _IPV6_SETTINGS[1:])
+
+
+def _let_ipv6_onto(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_SETTINGS) -> None:
+    for setting, value in settings:
+        name = f"ipv6/conf/{link_name}/{setting}"
+        if netns.read_sysctl(name) != value:
+            netns.write_sysctl(name, value)
+
+
+def configure_requests(plan: Sequence[InterfacePlan], *, linked_ahead: bool = False) -> list[Request]:
+    """What a task's namespace needs once its links are there: addresses, next hop, routes.
+
+    The first link has some of it already when the namespace was linked ahead.
+
+    With several networks, answers leave by the interface whose address they carry: a routing rule per further
+    interface, after a look at the main table's specific routes.
+    """
+    requests: list[Request] = []
+    for each in plan:
+        if each.position or not linked_ahead:
+            requests.append(rt.set_link_up(each.index, each.name))
+            requests += [rt.replace_neighbour(next_hop) for next_hop in each.next_hops]
+        requests += [rt.add_address(each.index, place.address, place.prefix_length) for place in each.places]
+    requests += [rt.replace_route(route) for route in wanted_routes(plan)]
+    return requests + [rt.add_rule(family, rule) for family in families(plan) for rule in _wanted_rules(plan, family)]
+
+
+def families(plan: Sequence[InterfacePlan]) -> list[Family]:
+    """The families that a task has addresses of."""
+    return [family for family in (IPV4, IPV6) if any(place.family is family for each in plan for place in each.places)]
+
+
+def _wanted_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.Rule]:
+    if len(plan) < 2:
+        return []
+    return [rt.Rule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)] + [
+        rt.Rule(_FIRST_RULE + each.position, _FIRST_TABLE + each.position, place.address)
+        for each in plan
+        for place in each.places
+        if place.family is family and not place.is_default
+    ]
+
+
+def wanted_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
+    """The routes of a task's namespace."""
+    routes = []
+    for each in plan:
+        for place in each.places:
+            table = rt.RT_TABLE_MAIN if place.is_default else _FIRST_TABLE + each.position
+            everywhere = place.family.any_address
+            if place.gateway:
+                routes.append(rt.Route(everywhere, 0, each.index, place.gateway, place.address, table))
+            if len(plan) > 1 and place.wire_gateway is None:
+                routes += [
+                    rt.Route(subnet.network, subnet.prefix_length, each.index, place.gateway, place.address)
+                    for subnet in (place.subnet, *place.extra_subnets)
+                ]
+    return routes
+
+
+def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[InterfacePlan]) -> None:
+    """Installs the routes of a running task. A damaged namespace is left to the next reconciliation."""
+    with contextlib.suppress(KernelError, OSError), contextlib.ExitStack() as cleanup:
+        fd = netns.open_namespace(path)
+        cleanup.callback(os.close, fd)
+        with namespaces.inside(fd):
+            link = cleanup.enter_context(contextlib.closing(NetlinkSocket(NETLINK_ROUTE)))
+        link.execute([rt.replace_route(route) for route in wanted_routes(plan)])
+
+
+def missing_inside(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:
+    """What a task's namespace lacks of ``configure_requests``, as sentences; links themselves apart."""
+    return [text for family in families(plan) for text in _missing_of(link, plan, family)]
+
+
+def _missing_of(link: NetlinkSocket, plan: Sequence[InterfacePlan], family: Family) -> list[str]:
+    addresses = {rt.read_address(body) for body in link.dump(rt.list_addresses(family))}
+    routes = {rt.read_route(body) for body in link.dump(rt.list_routes(family))}
+    neighbours = {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(family))}
+    found = [
+        f"{each.name} lacked its {family.name} address"
+        for each in plan
+        for place in each.places
+        if place.family is family and (each.index, place.address, place.prefix_length) not in addresses
+    ]
+    found += [
+        f"route {route.describe()} was missing"
+        for route in wanted_routes(plan)
+        if family_of(route.destination) is family and route not in routes
+    ]
+    found += [
+        f"{each.name} lacked its next hop"
+        for each in plan
+        for next_hop in each.next_hops
+        if family_of(next_hop.address) is family and next_hop not in neighbours
+    ]
+    wanted = {rule.priority for rule in _wanted_rules(plan, family)}
+    if wanted:
+        wanted -= {rt.read_rule_priority(body) for body in link.dump(rt.list_rules(family))}
+        found += [f"routing rule {priority} was missing" for priority in sorted(wanted)]
+    return found
+
+
+def links_down_or_missing(links: Mapping[str, rt.Link], plan: Sequence[InterfacePlan]) -> list[InterfacePlan]:
+    """The interfaces that are not there or not up."""
+    up = {each.index for each in links.values() if each.is_up}
+    return [each for each in plan if each.index not in up]
+
+
+class EnteredTask:
+    """A task's namespace entered again, for repair."""
+
+    def __init__(self, namespaces: netns.Namespaces, fd: int) -> None:
+        self.fd = fd
+        with namespaces.inside(fd):
+            self.link = NetlinkSocket(NETLINK_ROUTE)
+            try:
+                self.nftables = Nftables()
+            except KernelError:
+                self.link.close()
+                raise
+
+    def close(self) -> None:
+        """Release the sockets and the fd."""
+        self.link.close()
+        self.nftables.close()
+        os.close(self.fd)
+
+    def repair_resolver(self, sockets: ResolverSockets) -> list[str]:
+        """Restore the redirect to the resolver's sockets."""
+        return repair_ruleset(self.nftables, task_ruleset(*sockets.ports()))

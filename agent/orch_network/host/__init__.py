@@ -1,0 +1,1 @@
+"""The host side of the network: uplinks, published ports and the firewall."""

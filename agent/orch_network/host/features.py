@@ -1,0 +1,59 @@
+"""What this node offers to networks, in the words of `orch_model.network.features`: kinds of links, and interfaces."""
+
+from __future__ import annotations
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, format_address
+from orch_network.errors import KernelError
+from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel import wireguard
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
+from orch_network.kernel.sublinks import has_master, knows_kind
+
+_KINDS = ("ipvlan", "macvlan", "vlan")
+_OURS = ("lo", limits.UPLINK_PREFIX)
+_LINK_LOCAL = (b"\xa9\xfe", b"\xfe\x80")
+
+
+def node_features() -> list[str]:
+    """The words for the namespace that the caller is in; interfaces that a bridge or bond holds are left out.
+
+    Raises:
+        KernelError: the kernel does not answer.
+    """
+    link = NetlinkSocket(NETLINK_ROUTE)
+    try:
+        kinds = [kind for kind in _KINDS if knows_kind(link, kind)]
+        bodies = [body for body in link.dump(rt.list_links()) if not has_master(body)]
+    finally:
+        link.close()
+    names = sorted(rt.read_link(body).name for body in bodies)
+    return kinds + [f"link:{name}" for name in names if not name.startswith(_OURS)][: limits.MAX_TOLD_LINKS]
+
+
+def can_encrypt() -> bool:
+    """Whether the kernel has WireGuard, as far as it says."""
+    try:
+        return wireguard.find_family() > 0
+    except KernelError:
+        return False
+
+
+def addresses_by_link() -> dict[str, list[str]]:
+    """The addresses of the caller's interfaces by their names; loopback and link-local ones are left out.
+
+    Raises:
+        KernelError: the kernel does not answer.
+    """
+    link = NetlinkSocket(NETLINK_ROUTE)
+    try:
+        names = {each.index: each.name for each in rt.links_by_name(link).values()}
+        found = [rt.read_address(body) for family in (IPV4, IPV6) for body in link.dump(rt.list_addresses(family))]
+    finally:
+        link.close()
+    result: dict[str, list[str]] = {}
+    for index, address, _ in found:
+        name = names.get(index, "")
+        if name and not name.startswith(_OURS) and not address.startswith(_LINK_LOCAL):
+            result.setdefault(name, []).append(format_address(address))
+    return result

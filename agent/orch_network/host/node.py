@@ -1,0 +1,394 @@
+"""The node's side: uplinks to the routers, published ports, masquerade, the operator's chain, other firewalls."""
+
+# pathlib is not loaded in this small process
+# ruff: noqa: PTH123
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Collection, Iterable, Mapping
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of, parse_address
+from orch_network.datapath.address_family import Uplink
+from orch_network.datapath.conntrack_timeouts import raise_timeouts
+from orch_network.datapath.digest import short_digest
+from orch_network.datapath.router import Router
+from orch_network.datapath.rules import NODE_PUBLISHED, NODE_PUBLISHED_AT, Ruleset, node_ruleset, port_words
+from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
+from orch_network.errors import KernelError, LimitExceeded
+from orch_network.host.port_reservations import PortClaims
+from orch_network.kernel import conntrack, netns, vxlan
+from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
+from orch_network.kernel.nftables import HOOK_FORWARD, Chain, Nftables
+from orch_network.protocol import PublishedPort
+from orch_network.proxy.desired import is_the_proxys
+
+_FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
+_LOOPBACK6 = bytes(15) + b"\1"
+_POLICY_DROP = 0
+_UPLINK_POOLS = (
+    Subnet(limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH),
+    Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6),
+)
+
+
+def uplink_name(root: str, network_id: str) -> str:
+    """The node's end of an uplink; 12 of at most 15 characters, different for another root or network."""
+    return limits.UPLINK_PREFIX + short_digest(f"{root}\0{network_id}".encode(), 4)
+
+
+def free_uplink(used: Collection[int]) -> Uplink:
+    """The lowest free pair of link-local addresses."""
+    for index in range(limits.MAX_NETWORKS):
+        if index not in used:
+            return Uplink(index)
+    raise LimitExceeded(f"a node has at most {limits.MAX_NETWORKS} networks; remove one that is not used")
+
+
+class NodeTable:
+    """Table ``orch`` of one address family: what is published, and the rules around it."""
+
+    def __init__(self, nftables: Nftables) -> None:
+        self._nftables = nftables
+        self._family = nftables.family
+        self._ruleset: Ruleset = node_ruleset(self._family)
+        self._elements: dict[str, dict[bytes, bytes]] = _nothing_published()
+
+    def _place(self, port: PublishedPort) -> tuple[str, bytes] | None:
+        """Map and key of a port; None if it is published at addresses of the other family."""
+        words = port_words(port.protocol, port.published)
+        if not port.host_ip:
+            return NODE_PUBLISHED, words
+        address = parse_address(port.host_ip, "host_ip")
+        if family_of(address) is not self._family:
+            return None
+        return (NODE_PUBLISHED, words) if address == self._family.any_address else (NODE_PUBLISHED_AT, address + words)
+
+    def _wanted(self, port: PublishedPort, router: Router) -> dict[str, dict[bytes, bytes]]:
+        """The element of a port; none if its network does not have this family, or the proxy listens there."""
+        place = self._place(port)
+        if port.proxy_protocol or place is None or self._family not in router.families:
+            return {}
+        return {place[0]: {place[1]: router.uplink.router_address(self._family)}}
+
+    def publish(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """Replace all published ports."""
+        before, self._elements = self._elements, _nothing_published()
+        self.expect(ports, routers)
+        self._change(before, self._elements)
+
+    def publish_one(self, port: PublishedPort, router: Router) -> None:
+        """Add or replace one published port."""
+        changes = self._wanted(port, router)
+        if not changes:
+            self.unpublish_one(port)  # it may have led to a network that has this family
+        for set_name, wanted in changes.items():
+            elements = self._elements[set_name]
+            before = {key: elements[key] for key in wanted if key in elements}
+            elements.update(wanted)
+            self._change({set_name: before}, {set_name: wanted})
+
+    def unpublish_one(self, port: PublishedPort) -> None:
+        """Remove one published port."""
+        set_name, key = self._place(port) or (NODE_PUBLISHED, b"")
+        data = self._elements[set_name].pop(key, None)
+        if data is not None:
+            self._change({set_name: {key: data}}, {set_name: {}})
+
+    def expect(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """Want these ports as well; ``repair`` does the rest."""
+        for port in ports:
+            for set_name, wanted in self._wanted(port, routers[port.network_id]).items():
+                self._elements[set_name].update(wanted)
+
+    def _change(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
+        batch = self._nftables.batch("publish ports")
+        for set_name, elements in after.items():
+            change_elements(batch, set_name, before[set_name], elements)
+        try:
+            self._nftables.commit(batch)
+        except KernelError:
+            self.repair()
+
+    def repair(self) -> list[tuple[str, str]]:
+        """Make the table what it should be; returns (kind, what was wrong)."""
+        found = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
+        found += [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
+        if found:
+            # Only a flow's first packet passes the NAT rules: flows that began without them would never recover.
+            conntrack.forget_untranslated(self._nftables.netlink, self._family, self._needs_translation)
+        return found
+
+    def _needs_translation(self, flow: conntrack.Direction) -> bool:
+        port = flow.protocol.ljust(4, b"\0") + flow.destination_port.ljust(4, b"\0")
+        return (
+            port in self._elements[NODE_PUBLISHED]
+            or flow.destination + port in self._elements[NODE_PUBLISHED_AT]
+            or any(flow.source in pool for pool in _UPLINK_POOLS)
+        )
+
+
+def _nothing_published() -> dict[str, dict[bytes, bytes]]:
+    return {NODE_PUBLISHED: {}, NODE_PUBLISHED_AT: {}}
+
+
+class NodeSide:
+    """Links and tables ``orch`` of the namespace in which the process was started.
+
+    The table of IPv6 is made with the first network that has it, as is everything else of that family.
+    """
+
+    def __init__(self) -> None:
+        self._link = NetlinkSocket(NETLINK_ROUTE)
+        self._nftables = Nftables()
+        self._tables = {IPV4: NodeTable(self._nftables)}
+        self.claims = PortClaims()
+
+    def close(self) -> None:
+        """Release the sockets."""
+        self._link.close()
+        self._nftables.close()
+
+    # ---- uplinks ---------------------------------------------------------------------------------------------------
+    def connect(self, router: Router) -> None:
+        """Make the uplink of a router that has none; a half of an earlier one is replaced."""
+        if router.has_ipv6 and IPV6 not in self._tables:
+            self._add_ipv6()
+            self._tables[IPV6].repair()
+            forward_ipv6()
+        near = rt.LinkEnd(router.link_name, router.uplink.node_mac)
+        far = rt.LinkEnd(limits.ROUTER_UPLINK, router.uplink.router_mac, netns_fd=router.fd)
+        create = rt.create_veth(near, far, router.network.mtu)
+        try:
+            self._link.execute([create])
+        except KernelError as failure:
+            if failure.number != errno.EEXIST:
+                raise
+            self._link.execute([rt.delete_link(router.link_name), create])
+        self._configure(router, self._index(router.link_name))
+
+    def _add_ipv6(self) -> None:
+        self._tables[IPV6] = NodeTable(self._nftables.of(IPV6))
+        self._nftables.distrust()
+
+    def carry(self, router: Router, carrier: NetlinkSocket | None = None) -> None:
+        """Make the VXLAN device of a router, in place of one of other settings.
+
+        Its UDP socket is in the namespace of ``carrier``, else the node's.
+        """
+        wanted = router.overlay.wanted
+        if wanted is None:
+            return
+        router.leave_overlay()
+        mac = mac_of(wanted.local)
+        request = vxlan.create(limits.OVERLAY_LINK, wanted, mac, router.network.mtu, router.fd)
+        (carrier or self._link).execute([request])
+
+    def forget_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: bytes) -> None:
+        """Drop the node's own tracking of flows that a router has forgotten, as far as they went by its uplink."""
+        if directions:
+            conntrack.forget_opposites(self._nftables.netlink, family, directions, uplink)
+
+    def disconnect(self, link_name: str) -> None:
+        """Remove an uplink; one that is gone is fine."""
+        self._link.execute([rt.delete_link(link_name)])
+
+    def _index(self, name: str) -> int:
+        link = rt.links_by_name(self._link).get(name)
+        if link is None:
+            raise KernelError(f"find link {name}", errno.ENODEV)
+        return link.index
+
+    def _configure(self, router: Router, index: int) -> None:
+        # Settings first: where a host has IPv6 switched off, a link takes no address until it is told to.
+        for name, value in _uplink_sysctls(router).items():
+            netns.write_sysctl(name, value)
+        self._link.execute(
+            [
+                rt.set_link_up(index, router.link_name),
+                rt.set_link_mtu(index, router.link_name, router.network.mtu),
+                *(rt.add_address(index, *address) for address in _uplink_addresses(router)),
+                *(rt.replace_neighbour(neighbour) for neighbour in _uplink_neighbours(router, index)),
+                *(rt.add_route(route) for route in _uplink_routes(router, index)),
+            ]
+        )
+
+    def repair_uplinks(self, routers: Iterable[Router]) -> list[tuple[str, str]]:
+        """Make the uplinks of all routers what they should be; returns (kind, what was wrong)."""
+        found: list[tuple[str, str]] = []
+        if netns.read_sysctl("ipv4/ip_forward") != "1":
+            netns.write_sysctl("ipv4/ip_forward", "1")
+            found.append(("node-sysctl", "net.ipv4.ip_forward was off"))
+        if IPV6 in self._tables and forward_ipv6():
+            found.append(("node-sysctl", "net.ipv6.conf.all.forwarding was off"))
+        found += [("node-sysctl", f"{name} was too short") for name in raise_timeouts()]
+        links = rt.links_by_name(self._link)
+        present = self._read_entries()
+        wanted = {router.link_name: router for router in routers}
+        for name in links:
+            if name.startswith(limits.UPLINK_PREFIX) and name not in wanted:
+                self.disconnect(name)
+                found.append(("stale-uplink", f"link {name} belongs to no network"))
+        for name, router in wanted.items():
+            link = links.get(name)
+            if link is None:
+                self.connect(router)
+                found.append(("uplink", f"uplink {name} of network {router.network.name} was missing"))
+                continue
+            sysctls_differ = any(netns.read_sysctl(key) != value for key, value in _uplink_sysctls(router).items())
+            entries: set[object] = {(link.index, *address) for address in _uplink_addresses(router)}
+            entries |= {*_uplink_neighbours(router, link.index), *_uplink_routes(router, link.index)}
+            if not (link.is_up and link.mtu == router.network.mtu and entries <= present) or sysctls_differ:
+                self._configure(router, link.index)
+                found.append(("uplink", f"uplink {name} of network {router.network.name} differed"))
+        return found
+
+    def _read_entries(self) -> set[object]:
+        """Addresses, and of IPv6 neighbours and routes: as ``_uplink_addresses`` and its like name them."""
+        link, dump = self._link, self._link.dump
+        found: set[object] = {
+            rt.read_address(body) for family in self._tables for body in dump(rt.list_addresses(family))
+        }
+        if IPV6 in self._tables:
+            found |= {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(IPV6))}
+            found |= {rt.read_route(body) for body in link.dump(rt.list_routes(IPV6))}
+        return found
+
+    # ---- published ports -------------------------------------------------------------------------------------------
+    def publish(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """Replace all published ports."""
+        free = self._claim(ports, routers)
+        for table in self._tables.values():
+            table.publish(free, routers)
+
+    def publish_one(self, port: PublishedPort, router: Router) -> None:
+        """Add or replace one published port."""
+        if not is_the_proxys(port, router.families) and not self.claims.take(port.key, router.families):
+            return
+        for table in self._tables.values():
+            table.publish_one(port, router)
+
+    def unpublish_one(self, port: PublishedPort) -> None:
+        """Remove one published port."""
+        for table in self._tables.values():
+            table.unpublish_one(port)
+        self.claims.release(port.key)
+
+    def expect(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """After a restart: want these ports; ``repair_table`` does the rest."""
+        if any(router.has_ipv6 for router in routers.values()):
+            self._add_ipv6()
+        free = self._claim(ports, routers)
+        for table in self._tables.values():
+            table.expect(free, routers)
+
+    def _claim(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> list[PublishedPort]:
+        """The ports that no program of the node has; the proxy claims its own by listening."""
+        kernels = [port for port in ports if not is_the_proxys(port, routers[port.network_id].families)]
+        self.claims.keep(port.key for port in kernels)
+        return [port for port in kernels if self.claims.take(port.key, routers[port.network_id].families)]
+
+    def claim_again(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> list[tuple[str, str]]:
+        """Publish what programs of the node have given up; hold what the proxy has."""
+        found: list[tuple[str, str]] = []
+        for port in ports:
+            router = routers[port.network_id]
+            if is_the_proxys(port, router.families):
+                continue
+            was_refused = port.key in self.claims.refused
+            if self.claims.take(port.key, router.families) and was_refused:
+                self.publish_one(port, router)
+                found.append(("taken-port", f"port {port.published}/{port.protocol} is free now, and published"))
+        return found
+
+    def repair_table(self) -> list[tuple[str, str]]:
+        """Make the node's tables what they should be; returns (kind, what was wrong)."""
+        if self._nftables.is_as_left():
+            return []
+        with self._nftables.examined():
+            return [repair for table in self._tables.values() for repair in table.repair()]
+
+    def remove_table(self) -> None:
+        """Remove tables ``orch``, the operator's chains included."""
+        for nftables in (self._nftables, self._nftables.of(IPV6)):
+            if limits.TABLE in nftables.tables():
+                batch = nftables.batch("remove the node's table")
+                batch.delete_table(limits.TABLE)
+                nftables.commit(batch)
+
+    def remove_uplinks(self) -> None:
+        """Remove every uplink."""
+        self.repair_uplinks(())
+
+    # ---- other firewalls -------------------------------------------------------------------------------------------
+    def _chains(self) -> Iterable[tuple[int, str, Chain, int]]:
+        found = (self._nftables.of(family).all_chains() for family in self._tables)
+        return dict.fromkeys(chain for chains in found for chain in chains)
+
+    def forward_warnings(self) -> list[str]:
+        """Sentences about firewalls that may drop what is forwarded: an accept in our table cannot override them."""
+        warnings = [
+            f"chain {chain.name} of table {_FAMILY_NAMES.get(family, '?')} {table} drops forwarded packets by policy: "
+            f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*"
+            for family, table, chain, policy in self._chains()
+            if chain.hook == HOOK_FORWARD and policy == _POLICY_DROP and table != limits.TABLE
+        ]
+        try:
+            with open("/proc/net/ip_tables_names", encoding="ascii") as file:
+                has_legacy = "filter" in file.read().split()
+        except OSError:
+            has_legacy = False
+        if has_legacy:
+            warnings.append(
+                "legacy iptables has a filter table on this node, which orch cannot read: if its FORWARD chain drops, "
+                f"accept links {limits.UPLINK_PREFIX}+ there"
+            )
+        return warnings
+
+
+def _uplink_sysctls(router: Router) -> dict[str, str]:
+    name = router.link_name
+    wanted = {
+        # The node's own 127.0.0.1:port is routed to the router; the input chain keeps tasks from the way back.
+        f"ipv4/conf/{name}/route_localnet": "1",
+        f"ipv4/conf/{name}/rp_filter": "0",
+    }
+    if router.has_ipv6:
+        wanted |= {f"ipv6/conf/{name}/disable_ipv6": "0", f"ipv6/conf/{name}/accept_ra": "0"}
+    return wanted
+
+
+def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
+    """The node's end in each family, and its prefix length."""
+    return [(router.uplink.node_address(family), router.uplink.prefix_length(family)) for family in router.families]
+
+
+def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
+    """Of IPv6, where neighbours are not asked for."""
+    wanted = rt.Neighbour(index, router.uplink.router_address(IPV6), router.uplink.router_mac)
+    return [wanted] if router.has_ipv6 else []
+
+
+def _uplink_routes(router: Router, index: int) -> list[rt.Route]:
+    """What IPv6 has in place of route_localnet: ::1 is at this link too, for answers to the node's own [::1]:port."""
+    wanted = rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL)
+    return [wanted] if router.has_ipv6 else []
+
+
+def forward_ipv6() -> bool:
+    """Forward IPv6 on this host; returns whether it did not.
+
+    A host that forwards stops to listen to router advertisements, and forgets the default route that it has from them,
+    unless its links are told to go on (accept_ra 2).
+    """
+    if netns.read_sysctl("ipv6/conf/all/forwarding") == "1":
+        return False
+    for link_name in ("default", *(name for _, name in socket.if_nameindex())):
+        name = f"ipv6/conf/{link_name}/accept_ra"
+        if netns.read_sysctl(name) == "1":
+            netns.write_sysctl(name, "2")
+    netns.write_sysctl("ipv6/conf/all/forwarding", "1")
+    return True

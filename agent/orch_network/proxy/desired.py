@@ -1,0 +1,142 @@
+"""The ports that the proxy listens at, in a file that the network process writes and the proxy reads.
+
+It takes connections for ports whose service wants to be told who calls, and for those that come by an address family
+which the port's network does not have: the kernel passes packets on, and cannot translate them.
+"""
+
+# pathlib is not loaded in this small process
+# ruff: noqa: PTH103, PTH105, PTH106, PTH108, PTH110, PTH123
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Family, family_of, format_address, parse_address
+from orch_network.datapath.router import Router
+from orch_network.errors import InvalidRequest
+from orch_network.fields import Fields
+from orch_network.keeper_store import KeeperStore
+from orch_network.protocol import PublishedPort, to_json
+from orch_network.version import PROXY_VERSION_FILE
+
+FILE_NAME = "ports.json"
+
+
+@dataclass(frozen=True, slots=True)
+class ProxiedPort:
+    """A port, the version of the header (0: none), and the router, at whose same port the balancer takes over."""
+
+    host_ip: str
+    published: int
+    version: int
+    router: str
+
+    @property
+    def name(self) -> str:
+        """What its listening socket is called in the keeper's store."""
+        return f"listen+{self.host_ip or 'any'}+{self.published}"
+
+
+def read_ports(folder: str) -> tuple[ProxiedPort, ...]:
+    """What is wanted now; nothing while there is no file.
+
+    Raises:
+        InvalidRequest: the file holds something else.
+    """
+    try:
+        with open(f"{folder}/{FILE_NAME}", encoding="utf-8") as file:
+            value = json.load(file)
+    except FileNotFoundError:
+        return ()
+    except ValueError as failure:
+        raise InvalidRequest(f"{folder}/{FILE_NAME} is not JSON: {failure}") from failure
+    fields = Fields(value, FILE_NAME)
+    ports = fields.objects("ports", limits.MAX_PORTS, _read_port)
+    fields.done()
+    return ports
+
+
+def _read_port(value: object, where: str) -> ProxiedPort:
+    fields = Fields(value, where)
+    port = ProxiedPort(
+        host_ip=fields.text("host_ip", ""),
+        published=fields.integer("published", 1, 65535),
+        version=fields.integer("version", 0, 2),
+        router=fields.text("router"),
+    )
+    fields.done()
+    for address in (port.host_ip, port.router):
+        if address:
+            parse_address(address, where)
+    return port
+
+
+def proxied_at(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
+    """The addresses of the node at which the proxy takes a port's connections; "" is every one.
+
+    Args:
+        port: what is published.
+        families: those of its network.
+    """
+    if port.proxy_protocol:
+        return (port.host_ip,)
+    if port.protocol != "tcp":
+        return ()
+    if port.host_ip:
+        return () if family_of(parse_address(port.host_ip, "host_ip")) in families else (port.host_ip,)
+    here = [IPV4, IPV6] if os.path.exists("/proc/net/if_inet6") else [IPV4]
+    return tuple(format_address(family.any_address) for family in here if family not in families)
+
+
+def is_the_proxys(port: PublishedPort, families: Collection[Family]) -> bool:
+    """Whether the proxy listens just where a port is published, and the kernel has nothing to pass on there."""
+    return port.host_ip in proxied_at(port, families)
+
+
+class ProxyOrders:
+    """The network process' side: tells the proxy what it wants, and the keeper whether there is to be a proxy."""
+
+    def __init__(self, folder: str, keeper: KeeperStore) -> None:
+        self._folder = folder
+        self._keeper = keeper
+        self._told: tuple[ProxiedPort, ...] | None = None
+
+    def want(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """Have these ports proxied where they need it, and no others."""
+        wanted = tuple(
+            ProxiedPort(host_ip, port.published, port.proxy_protocol, _router_address(routers[port.network_id]))
+            for port in sorted(ports, key=lambda each: each.key)
+            for host_ip in proxied_at(port, routers[port.network_id].families)
+        )
+        if wanted == self._told or not (wanted or self._told or os.path.exists(self._folder)):
+            return
+        os.makedirs(self._folder, mode=0o700, exist_ok=True)
+        path = f"{self._folder}/{FILE_NAME}"
+        with open(f"{path}.new", "w", encoding="utf-8") as file:
+            json.dump({"ports": [to_json(port) for port in wanted]}, file)
+        os.replace(f"{path}.new", path)
+        self._told = wanted
+        if wanted:
+            self._keeper.start_ward(limits.PROXY_WARD)
+        else:
+            self._keeper.rest_ward(limits.PROXY_WARD)
+
+    def remove(self) -> None:
+        """Have no proxy, and leave nothing on disk."""
+        self._keeper.rest_ward(limits.PROXY_WARD)
+        self._told = None
+        for name in (FILE_NAME, PROXY_VERSION_FILE):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(f"{self._folder}/{name}")
+        with contextlib.suppress(OSError):
+            os.rmdir(self._folder)
+
+
+def _router_address(router: Router) -> str:
+    family = IPV4 if IPV4 in router.families else IPV6
+    return format_address(router.uplink.router_address(family))

@@ -1,0 +1,222 @@
+"""The operations of the control socket, from JSON to the engine and back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Any
+
+from orch_network import limits, protocol
+from orch_network.addresses import parse_address
+from orch_network.fields import Fields
+from orch_network.kernel.wireguard import Peer
+from orch_network.protocol import (
+    read_network,
+    read_node_key,
+    read_port,
+    read_port_key,
+    read_service,
+    read_task,
+)
+from orch_network.server.control import Answer, Operation
+from orch_network.server.engine import Engine
+from orch_network.server.reconcile import reconcile
+from orch_network.server.status import stats, status
+from orch_network.version import installed_version
+
+_DONE = Answer({})
+
+
+def make_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
+    """All operations by name. ``shutdown(remove)`` ends the process after its answer."""
+    version = Answer(dict(installed_version()))  # read now: the files may be replaced while this process runs
+    operations = _network_operations(engine) | _service_operations(engine) | _port_operations(engine)
+    return operations | _node_operations(engine, shutdown) | {protocol.OP_VERSION: lambda _message: version}
+
+
+def _network_operations(engine: Engine) -> dict[str, Operation]:
+    def network_set(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "network_set")
+        network = fields.value("network", read_network)
+        fields.done()
+        engine.network_set(network)
+        return _DONE
+
+    def network_remove(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "network_remove")
+        network_id = fields.identifier("id")
+        fields.done()
+        engine.network_remove(network_id)
+        return _DONE
+
+    def subnets_set(message: dict[str, Any]) -> Answer:
+        engine.cluster_subnets.replace(message)
+        return _DONE
+
+    def attach(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "attach")
+        task = fields.value("task", read_task)
+        fields.done()
+        return Answer({"netns": engine.attach(task)}, afterwards=engine.settle_attached)
+
+    def detach(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "detach")
+        task_id = fields.identifier("task_id")
+        fields.done()
+        engine.detach(task_id)
+        return _DONE
+
+    return {
+        protocol.OP_NETWORK_SET: network_set,
+        protocol.OP_NETWORK_REMOVE: network_remove,
+        protocol.OP_SUBNETS_SET: subnets_set,
+        protocol.OP_ATTACH: attach,
+        protocol.OP_DETACH: detach,
+    }
+
+
+def _service_operations(engine: Engine) -> dict[str, Operation]:
+    def services_set(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "services_set")
+        network_id = fields.identifier("network_id")
+        services = fields.objects("services", limits.MAX_SERVICES_PER_NETWORK, read_service)
+        fields.done()
+        engine.services.set_all(network_id, services)
+        return _DONE
+
+    def services_keep(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "services_keep")
+        network_id = fields.identifier("network_id")
+        ids = fields.objects("ids", limits.MAX_SERVICES_PER_NETWORK, _read_id)
+        fields.done()
+        engine.services.keep(network_id, ids)
+        return _DONE
+
+    def service_patch(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "service_patch")
+        network_id, service = fields.identifier("network_id"), fields.value("service", read_service)
+        fields.done()
+        engine.services.put(network_id, service)
+        return _DONE
+
+    def service_remove(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "service_remove")
+        network_id, service_id = fields.identifier("network_id"), fields.identifier("service_id")
+        fields.done()
+        engine.services.remove(network_id, service_id)
+        return _DONE
+
+    def flows_settle(message: dict[str, Any]) -> Answer:
+        Fields(message, "flows_settle").done()
+        return Answer({"settled": engine.settle_flows()})
+
+    return {
+        protocol.OP_SERVICES_SET: services_set,
+        protocol.OP_SERVICES_KEEP: services_keep,
+        protocol.OP_SERVICE_PATCH: service_patch,
+        protocol.OP_SERVICE_REMOVE: service_remove,
+        protocol.OP_FLOWS_SETTLE: flows_settle,
+    }
+
+
+def _port_operations(engine: Engine) -> dict[str, Operation]:
+    def ports_set(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "ports_set")
+        ports = fields.objects("ports", limits.MAX_PORTS, read_port)
+        fields.done()
+        engine.publishing.set_all(ports)
+        return _DONE
+
+    def ports_keep(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "ports_keep")
+        keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
+        fields.done()
+        engine.publishing.keep(keys)
+        return _DONE
+
+    def port_patch(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "port_patch")
+        port = fields.value("port", read_port)
+        fields.done()
+        engine.publishing.put(port)
+        return _DONE
+
+    def port_remove(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "port_remove")
+        host_ip, proto = fields.text("host_ip", ""), fields.text("protocol")
+        published = fields.integer("published", 1, 65535)
+        fields.done()
+        engine.publishing.remove(host_ip, proto, published)
+        return _DONE
+
+    return {
+        protocol.OP_PORTS_SET: ports_set,
+        protocol.OP_PORTS_KEEP: ports_keep,
+        protocol.OP_PORT_PATCH: port_patch,
+        protocol.OP_PORT_REMOVE: port_remove,
+    }
+
+
+def _read_id(value: object, where: str) -> str:
+    return Fields({"id": value}, where).identifier("id")
+
+
+def _node_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
+    def get_status(message: dict[str, Any]) -> Answer:
+        Fields(message, "status").done()
+        return Answer(status(engine))
+
+    def ports_try(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "ports_try")
+        keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
+        fields.done()
+        return Answer({"holders": [_try_port(engine, key) for key in keys]})
+
+    def ping(message: dict[str, Any]) -> Answer:
+        Fields(message, "ping").done()
+        return _DONE
+
+    def get_stats(message: dict[str, Any]) -> Answer:
+        Fields(message, "stats").done()
+        return Answer(stats(engine))
+
+    def run_reconcile(message: dict[str, Any]) -> Answer:
+        Fields(message, "reconcile").done()
+        return Answer({"repairs": [asdict(repair) for repair in reconcile(engine)]})
+
+    def run_shutdown(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "shutdown")
+        remove = fields.boolean("remove", default=False)
+        fields.done()
+        shutdown(remove)
+        return _DONE
+
+    def get_key(message: dict[str, Any]) -> Answer:
+        Fields(message, "encryption_key").done()
+        return Answer({"key": engine.encryption.key.hex()})
+
+    def keys_set(message: dict[str, Any]) -> Answer:
+        fields = Fields(message, "encryption_keys_set")
+        keys = fields.objects("keys", limits.MAX_PEERS, read_node_key)
+        fields.done()
+        engine.encryption.set_peers(Peer(parse_address(each.node, "node"), bytes.fromhex(each.key)) for each in keys)
+        return _DONE
+
+    return {
+        protocol.OP_PORTS_TRY: ports_try,
+        protocol.OP_KEY: get_key,
+        protocol.OP_KEYS_SET: keys_set,
+        protocol.OP_STATUS: get_status,
+        protocol.OP_PING: ping,
+        protocol.OP_STATS: get_stats,
+        protocol.OP_RECONCILE: run_reconcile,
+        protocol.OP_SHUTDOWN: run_shutdown,
+    }
+
+
+def _try_port(engine: Engine, key: tuple[str, str, int]) -> str | None:
+    """The program of the node that has a port, "" for none; None when the node does not have the address."""
+    try:
+        return engine.node.claims.try_out(key)
+    except OSError:
+        return None

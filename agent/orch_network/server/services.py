@@ -1,0 +1,140 @@
+"""The services of the node's networks: wanted, on disk, in the names that tasks ask for, in the networks' routers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from orch_network import limits
+from orch_network.addresses import parse_address
+from orch_network.datapath.router import Router
+from orch_network.dns.zone import Zone
+from orch_network.errors import Conflict, InvalidRequest, LimitExceeded
+from orch_network.fields import Fields
+from orch_network.protocol import Service, read_service
+from orch_network.store import WantedStore
+
+_KIND: Final = "service"
+
+
+class Services:
+    """See the module.
+
+    Args:
+        store: the wanted state on disk.
+        zones: names by network id; the engine's own, which changes.
+        find_router: gives a wanted network's router, or raises NotFound.
+        forget_flows: called after a change that may have removed backends.
+    """
+
+    def __init__(
+        self,
+        store: WantedStore,
+        zones: Mapping[str, Zone],
+        *,
+        find_router: Callable[[str], Router],
+        forget_flows: Callable[[], None],
+    ) -> None:
+        self._store = store
+        self._zones = zones
+        self._router = find_router
+        self._forget_flows = forget_flows
+
+    def load(self) -> dict[str, list[Service]]:
+        """After a start: read what is wanted from disk, by network id, for the routers; names are answered at once."""
+        found: dict[str, list[Service]] = {}
+        for network_id, service in self._store.load(_KIND, _read_wanted):
+            if network_id in self._zones:
+                found.setdefault(network_id, []).append(service)
+                self._zones[network_id].put(service)
+        return found
+
+    def set_all(self, network_id: str, services: tuple[Service, ...]) -> None:
+        """Replace all services of a network."""
+        router = self._router(network_id)
+        wanted = {service.id: service for service in services}
+        if len(wanted) < len(services):
+            raise InvalidRequest(f"services of network {network_id}: an id appears twice")
+        _check(router, services)
+        removed = [service_id for service_id in router.services if service_id not in wanted]
+        changed = [service for service in services if router.services.get(service.id) != service]
+        for service_id in removed:
+            self._forget(network_id, service_id)
+        for service in changed:
+            self._save(network_id, service)
+        router.put_services(changed, removed)
+        self._forget_flows()
+
+    def keep(self, network_id: str, service_ids: tuple[str, ...]) -> None:
+        """Forget all services of a network but these."""
+        for service_id in self._router(network_id).services.keys() - set(service_ids):
+            self.remove(network_id, service_id)
+
+    def put(self, network_id: str, service: Service) -> None:
+        """Add or replace one service: the cost is that of its own endpoints."""
+        router = self._router(network_id)
+        if router.services.get(service.id) == service:
+            return
+        if service.id not in router.services and len(router.services) >= limits.MAX_SERVICES_PER_NETWORK:
+            raise LimitExceeded(f"network {network_id} has {limits.MAX_SERVICES_PER_NETWORK} services, the limit")
+        for vip in _vips(service):
+            holder = router.holder_of(vip)
+            if holder not in (None, service.id):
+                raise _vip_taken(service, vip, str(holder))
+        _check(router, (service,))
+        self._save(network_id, service)
+        router.put_service(service)
+        self._forget_flows()
+
+    def remove(self, network_id: str, service_id: str) -> None:
+        """Forget one service; one that is gone is fine."""
+        router = self._router(network_id)
+        self._forget(network_id, service_id)
+        router.put_services([], [service_id])
+        self._forget_flows()
+
+    def forget_network(self, router: Router) -> None:
+        """The services of a network that is being removed; its zone and its router go as a whole."""
+        for service_id in router.services:
+            self._store.remove(_KIND, f"{router.network.id}+{service_id}")
+
+    def _save(self, network_id: str, service: Service) -> None:
+        self._store.save(_KIND, f"{network_id}+{service.id}", {"network_id": network_id, "service": service})
+        self._zones[network_id].put(service)
+
+    def _forget(self, network_id: str, service_id: str) -> None:
+        self._store.remove(_KIND, f"{network_id}+{service_id}")
+        self._zones[network_id].remove(service_id)
+
+
+def _read_wanted(value: object) -> tuple[str, Service]:
+    fields = Fields(value, "wanted service")
+    return fields.identifier("network_id"), fields.value("service", read_service)
+
+
+def _check(router: Router, services: Iterable[Service]) -> None:
+    """Refuses addresses outside of the network, and a VIP that two of the services have."""
+    holders: dict[str, str] = {}
+    for service in services:
+        # What is told again is the same object, and was examined before.
+        present = router.services.get(service.id)
+        known = set(map(id, (*present.endpoints, *present.remotes))) if present is not None else set()
+        endpoints = (each for each in service.endpoints if id(each) not in known)
+        remotes = (each.address for each in service.remotes if id(each) not in known)
+        texts = (text for each in endpoints for text in (each.address, each.address6))
+        for text in (*_vips(service), *texts, *remotes):
+            if text and router.side(parse_address(text, "address")) is None:
+                raise InvalidRequest(
+                    f"service {service.name}: {text} is not in {router.subnets} of network {router.network.name}"
+                )
+        for vip in _vips(service):
+            if holders.setdefault(vip, service.id) != service.id:
+                raise _vip_taken(service, vip, holders[vip])
+
+
+def _vips(service: Service) -> list[str]:
+    return [vip for vip in (service.vip, service.vip6) if vip]
+
+
+def _vip_taken(service: Service, vip: str, holder: str) -> Conflict:
+    return Conflict(f"service {service.name}: VIP {vip} belongs to service {holder}; one of them must change")

@@ -1,0 +1,72 @@
+"""What the network process says about itself."""
+
+# pathlib is not loaded in this small process
+# ruff: noqa: PTH208
+
+from __future__ import annotations
+
+import os
+from dataclasses import asdict
+
+from orch_network import limits
+from orch_network.server.engine import Engine
+
+
+def status(engine: Engine) -> dict[str, object]:
+    """Wanted against kernel, networks by id, and what is wrong. Reads the kernel, changes nothing.
+
+    ``firewalls`` and ``warnings`` are sentences; ``silent_nodes`` are those that answer no encrypted packets.
+    """
+    networks = {
+        network_id: {
+            "name": router.network.name,
+            "subnet": router.network.subnet,
+            "subnet6": router.network.subnet6,
+            "tasks": len(router.tasks),
+            "services": len(router.services),
+            "ports": len(router.ports),
+            "present": engine.namespaces.is_namespace(router.path),
+        }
+        for network_id, router in engine.routers.items()
+    }
+    mounted = sum(engine.namespaces.is_namespace(engine.places.task(task_id)) for task_id in engine.tasks)
+    return {
+        "wanted": {
+            "networks": len(engine.routers),
+            "tasks": len(engine.tasks),
+            "services": sum(len(router.services) for router in engine.routers.values()),
+            "ports": len(engine.publishing.ports),
+        },
+        "kernel": {
+            "networks": sum(each["present"] is True for each in networks.values()),
+            "tasks": mounted,
+            "namespaces": len(os.listdir(engine.places.namespaces)),
+        },
+        "networks": networks,
+        "tasks": sorted(engine.tasks),
+        "firewalls": engine.node.forward_warnings(),
+        "silent_nodes": engine.encryption.silent_nodes(),
+        "warnings": _warnings(engine),
+        "counters": stats(engine),
+    }
+
+
+def _warnings(engine: Engine) -> list[str]:
+    warnings = [
+        f"port {number}/{protocol} is not published on this node: {holder} has it"
+        for (_, protocol, number), holder in engine.node.claims.refused.items()
+    ]
+    for router in engine.routers.values():
+        warnings += [
+            f"VIP {vip} of network {router.network.name} has more than {limits.SLOTS} endpoints: only {limits.SLOTS} "
+            f"of them serve it on this node (tasks.NAME in the DNS has all)"
+            for vip in router.overfull()
+        ]
+    return warnings
+
+
+def stats(engine: Engine) -> dict[str, object]:
+    """Counters since the start, and a few sizes."""
+    values: dict[str, object] = asdict(engine.counters)
+    values["dns_tcp_connections"] = engine.resolver.tcp_connections
+    return values

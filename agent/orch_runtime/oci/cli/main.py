@@ -1,0 +1,91 @@
+"""The OCI command line: runc's commands and flags, without a daemon.
+
+Exit codes: 0 done, 1 failed, 2 wrong usage; `run` in the foreground and `exec` end with the program's code, and with
+126 or 127 when it cannot be executed. `exec` that fails for another reason ends with 255, as runc's.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from orch_runtime.errors import RuntimeFailure, StartFailed
+from orch_runtime.oci.cli.options import WrongUsage, parse, usage
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from orch_runtime.oci.cli.options import Arguments
+
+SPEC_VERSION = "1.3.0"
+_VERSION = f"orch-runtime version 0.1.0\nspec: {SPEC_VERSION}\n"
+
+
+class Log:
+    """Errors and warnings: to standard error, and to `--log` in the form that engines read."""
+
+    def __init__(self, path: str, form: str) -> None:
+        self._path = path
+        self._form = form
+
+    def write(self, level: str, message: str) -> None:
+        """Write one entry."""
+        sys.stderr.write(f"orch-runtime: {message}\n" if level == "error" else f"orch-runtime: {level}: {message}\n")
+        if not self._path:
+            return
+        import time  # noqa: PLC0415 -- there is mostly nothing to log
+
+        from orch_runtime.values import write_json  # noqa: PLC0415
+
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        if self._form == "json":
+            line = write_json({"level": level, "msg": message, "time": now})
+        else:
+            line = f'time="{now}" level={level} msg={write_json(message)}'
+        try:
+            with open(self._path, "a", encoding="utf-8") as file:
+                file.write(line + "\n")
+        except OSError as error:
+            sys.stderr.write(f"orch-runtime: --log {self._path}: {error.strerror}\n")
+
+
+def _verb(command: str) -> Callable[[Arguments, Log], int]:
+    """Return what carries out a command, loading no more than that: an engine waits for each of them."""
+    if command in ("exec", "pause", "resume", "update"):
+        from orch_runtime.oci.cli.control import VERBS  # noqa: PLC0415
+    elif command in ("list", "ps", "events", "features", "spec"):
+        from orch_runtime.oci.cli.info import VERBS  # noqa: PLC0415
+    else:
+        from orch_runtime.oci.cli.lifecycle import VERBS  # noqa: PLC0415
+    return VERBS[command]
+
+
+def main(words: Sequence[str]) -> int:
+    """Run one command of the OCI command line."""
+    try:
+        arguments = parse(words)
+    except WrongUsage as error:
+        sys.stderr.write(f"orch-runtime: {error} (orch-runtime --help tells more)\n")
+        return 2
+    if arguments.help or (not arguments.command and arguments.version):
+        sys.stdout.write(usage(arguments.command) if arguments.help else _VERSION)
+        return 0
+    folder = os.path.dirname(arguments.log) or "."
+    if arguments.log and not os.access(arguments.log if os.path.exists(arguments.log) else folder, os.W_OK):
+        sys.stderr.write(f"orch-runtime: --log {arguments.log}: cannot be written; is its folder there?\n")
+        return 1
+    return _run(arguments, Log(arguments.log, arguments.log_format))
+
+
+def _run(arguments: Arguments, log: Log) -> int:
+    try:
+        return _verb(arguments.command)(arguments, log)
+    except StartFailed as failure:
+        log.write("error", str(failure))
+        return failure.exit_code
+    except RuntimeFailure as failure:
+        log.write("error", str(failure))
+    except OSError as error:
+        log.write("error", f"{arguments.command}: {error}")
+    return 255 if arguments.command == "exec" else 1

@@ -1,0 +1,99 @@
+"""`process` of config.json for the OCI command line, of a container or of `exec --process`."""
+
+from __future__ import annotations
+
+from orch_runtime.config.parts import read_capabilities, read_rlimits, read_user
+from orch_runtime.config.reader import Reader
+from orch_runtime.values import value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import Any
+
+    from orch_runtime.oci.config.scheduling import Scheduler
+    from orch_runtime.plan import ProcessPlan
+
+_SCHEDULING = ("scheduler", "ioPriority", "execCPUAffinity")
+
+
+@value
+class ProcessSpec:
+    """What the supervisor's plan has, and what only the OCI command line does.
+
+    `first_processors` hold until the program is about to be executed, `processors` from then on (empty: as they are).
+    """
+
+    plan: ProcessPlan
+    terminal: bool
+    rows: int
+    columns: int
+    oom_score_adj: int | None
+    apparmor_profile: str
+    selinux_label: str
+    io_priority: int | None
+    scheduler: Scheduler | None
+    first_processors: frozenset[int]
+    processors: frozenset[int]
+
+
+def _scheduling(process: Reader) -> dict[str, Any]:
+    if not any(process.has(key) for key in _SCHEDULING):
+        nothing: frozenset[int] = frozenset()
+        return {"io_priority": None, "scheduler": None, "first_processors": nothing, "processors": nothing}
+    from orch_runtime.oci.config import scheduling  # noqa: PLC0415 -- hardly any config asks for it
+
+    affinity = process.reader("execCPUAffinity")
+    found = {
+        "io_priority": scheduling.read_io_priority(process),
+        "scheduler": scheduling.read_scheduler(process),
+        "first_processors": scheduling.read_numbers(affinity, "initial"),
+        "processors": scheduling.read_numbers(affinity, "final"),
+    }
+    affinity.finish()
+    return found
+
+
+def no_effect(unknown: Sequence[str]) -> list[str]:
+    """Return the warnings about what a config has that this runtime does not know."""
+    return [f"{key} is not known to this runtime and has no effect" for key in unknown]
+
+
+def read_process_spec(document: object, path: str = "process", unknown: list[str] | None = None) -> ProcessSpec:
+    """Read a `process` object.
+
+    Raises:
+        InvalidConfig: naming the JSON path.
+    """
+    process = Reader(document, path, [] if unknown is None else unknown)
+    args = process.texts("args", 65536)
+    if not args or not args[0]:
+        raise process.fail("args", "must name a program")
+    cwd = process.text("cwd", "/") or "/"
+    if not cwd.startswith("/"):
+        raise process.fail("cwd", f"must be an absolute path, not {cwd!r}")
+    size = process.reader("consoleSize")
+    capabilities: Any = read_capabilities(process.reader("capabilities"))  # none given means none held
+    plan: ProcessPlan = {
+        "args": args,
+        "env": [entry for entry in process.texts("env", 65536) if entry],
+        "cwd": cwd,
+        "user": read_user(process, None),
+        "capabilities": capabilities,
+        "no_new_privileges": process.boolean("noNewPrivileges"),
+        "rlimits": read_rlimits(process),
+        "seccomp": None,  # this runtime compiles and loads it itself
+    }
+    spec = ProcessSpec(
+        plan=plan,
+        terminal=process.boolean("terminal"),
+        rows=size.integer("height", 0, 65535, 0),
+        columns=size.integer("width", 0, 65535, 0),
+        oom_score_adj=process.integer("oomScoreAdj", -1000, 1000) if process.has("oomScoreAdj") else None,
+        apparmor_profile=process.text("apparmorProfile", ""),
+        selinux_label=process.text("selinuxLabel", ""),
+        **_scheduling(process),
+    )
+    process.ignore("commandLine")
+    process.finish()
+    return spec

@@ -1,0 +1,195 @@
+"""`exec`: one more program in a container that runs, with its namespaces, group and confinement."""
+
+from __future__ import annotations
+
+import _socket  # the C module: see child.steps
+import os
+
+from orch_runtime.capabilities import last_capability
+from orch_runtime.child import execute, identity
+from orch_runtime.child.steps import join_cgroups, keep_only
+from orch_runtime.errors import InvalidConfig, WrongState
+from orch_runtime.kernel import process as kernel
+from orch_runtime.oci import program
+from orch_runtime.oci.cgroup import ContainerCgroup
+from orch_runtime.oci.config.process import ProcessSpec
+from orch_runtime.oci.config.spec import NAMESPACES
+from orch_runtime.oci.init import READY, failure_of, give_streams, report
+from orch_runtime.oci.launch import end_child, receive
+from orch_runtime.oci.state import Record, open_process
+from orch_runtime.values import value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Any
+
+_SETUP_TIMEOUT_S = 60.0
+_FILES = {"network": "net", "mount": "mnt"}
+
+
+@value
+class ExecRequest:
+    """What to run. `console` is a connected socket's descriptor, or -1.
+
+    `own_mounts` tells whether the container has a mount namespace of its own; without, its root is only its process's.
+    `seccomp_config` is what the filter was compiled from; `subgroup` a group below the container's, or "".
+    """
+
+    process: ProcessSpec
+    console: int
+    preserved: tuple[int, ...]
+    seccomp: tuple[bytes, int] | None
+    seccomp_config: Mapping[str, Any]
+    own_mounts: bool
+    subgroup: str
+
+
+def _foreign_namespaces(pid: int) -> int:
+    """Return the flags of the namespaces of `pid` that are not ours."""
+    flags = 0
+    for kind, flag in NAMESPACES.items():
+        file = _FILES.get(kind, kind)
+        try:
+            theirs, ours = os.stat(f"/proc/{pid}/ns/{file}"), os.stat(f"/proc/self/ns/{file}")
+        except FileNotFoundError:
+            continue
+        if theirs.st_ino != ours.st_ino:
+            flags |= flag
+    return flags
+
+
+def _run_intermediate(  # noqa: PLR0917 -- called once, in a fork
+    request: ExecRequest, channel: _socket.socket, record: Record, pidfd: int, join: list[str], last: int
+) -> None:
+    code = 1
+    try:
+        # Before any of the container's processes can see us: /proc/PID of ours leads to the host's interpreter.
+        kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
+        keep_only(channel.fileno(), pidfd, *request.preserved, *([request.console] if request.console >= 0 else []))
+        if request.process.first_processors:
+            os.sched_setaffinity(0, request.process.first_processors)
+        flags = _foreign_namespaces(record.pid)
+        root_fd = -1 if request.own_mounts else os.open(f"/proc/{record.pid}/root", os.O_PATH | os.O_DIRECTORY)
+        attributes_fd = program.open_attributes(request.process)
+        program.load_modules(request.process, request.console, request.seccomp)
+        join_cgroups(join)
+        if request.process.processors:
+            os.sched_setaffinity(0, request.process.processors)
+        kernel.setns(pidfd, flags, "the container's namespaces")
+        if root_fd >= 0:
+            os.fchdir(root_fd)
+            os.chroot(".")
+        pid, _ = kernel.clone3(kernel.CLONE_PARENT)
+        if pid == 0:
+            _run_program(request, channel, attributes_fd, last, in_user_namespace=bool(flags & kernel.CLONE_NEWUSER))
+        channel.send(f"{pid}".encode())
+        code = 0
+    except BaseException as error:
+        code = report(channel, error)
+    finally:
+        os._exit(code)
+
+
+def _run_program(
+    request: ExecRequest, channel: _socket.socket, attributes_fd: int, last: int, *, in_user_namespace: bool
+) -> None:
+    code = 1
+    try:
+        keep = {channel.fileno(), *request.preserved}
+        keep_only(*keep, *(fd for fd in (request.console, attributes_fd) if fd >= 0))
+        if in_user_namespace:
+            os.setresgid(0, 0, 0)
+            os.setresuid(0, 0, 0)
+            kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
+        os.setsid()
+        os.umask(0)
+        plan = request.process.plan
+        user = plan["user"]
+        _, _, _, home = identity.resolve_user(user)
+        env = execute.environment(plan["env"], home)
+        program.enter_working_directory(plan["cwd"], make=False)
+        path = program.find_program(plan["args"], env)
+        program.set_rlimits(plan["rlimits"])
+        if request.console >= 0:
+            from orch_runtime.child import terminal  # noqa: PLC0415 -- see program.load_modules
+
+            master, slave = terminal.open_terminal(request.process.rows, request.process.columns)
+            terminal.take_control(slave, user["uid"])
+            terminal.hand_over(request.console, master)
+            execute.set_standard_descriptors([slave, slave, slave], user["uid"], user["gid"])
+        else:
+            execute.replace_host_null()
+            give_streams(user["uid"], user["gid"])
+        execute.reset_signals()
+        channel.send(READY)
+        program.keep_preserved(request.preserved)
+        program.become(request.process, attributes_fd, request.seccomp, last, channel)
+        program.execute_program(path, plan["args"], env)
+    except BaseException as error:
+        code = report(channel, error)
+    finally:
+        os._exit(code)
+
+
+def _await_program(channel: _socket.socket, request: ExecRequest, record: Record, pid: int) -> None:
+    """Wait until the program runs, which is when the channel closes; what a child says after it was ready is raised."""
+    data, rights, _, _ = channel.recvmsg(65536, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
+    if rights:
+        from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
+
+        hand_on(rights, request.seccomp_config, record, pid)
+        data = channel.recv(65536)
+    if data:
+        raise failure_of(data)
+
+
+def _below(folders: list[str], subgroup: str) -> list[str]:
+    """Return the folders of a group that the container made below its own, where there is one."""
+    if ".." in subgroup.split("/"):
+        raise InvalidConfig("--cgroup", f"{subgroup!r} must be below the container's group")
+    below = [f"{folder}/{subgroup}" if os.path.isdir(f"{folder}/{subgroup}") else folder for folder in folders]
+    if below == folders:
+        raise InvalidConfig("--cgroup", f"the container has no group {subgroup!r}")
+    return below
+
+
+def execute_in(record: Record, request: ExecRequest) -> int:
+    """Run a program in a container; returns its pid (a child of ours) once it is executed.
+
+    Raises:
+        StartFailed: it cannot be executed.
+        WrongState: the container's first process is gone.
+    """
+    pidfd = open_process(record)
+    if pidfd < 0:
+        raise WrongState(f"cannot exec in container {record.id}: it is stopped")
+    join = ContainerCgroup(record.cgroup).join_paths()
+    if request.subgroup:
+        join = _below(join, request.subgroup)
+    ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+    middle = os.fork()
+    if middle == 0:
+        _run_intermediate(request, theirs, record, pidfd, join, last_capability())
+    theirs.close()
+    ours.settimeout(_SETUP_TIMEOUT_S)
+    pid = 0
+    try:
+        # The two processes speak over one channel: which comes first is chance.
+        ready = False
+        while not (pid and ready):
+            data = receive(ours)
+            if data == READY:
+                ready = True
+            else:
+                pid = int(data)
+        _await_program(ours, request, record, pid)
+    except BaseException:
+        if pid:
+            end_child(pid)
+        raise
+    finally:
+        os.waitpid(middle, 0)
+        os.close(pidfd)
+        ours.close()
+    return pid

@@ -1,0 +1,1 @@
+"""``orch image`` and ``orch builder``."""

@@ -1,0 +1,135 @@
+"""``extends``: a service takes over what another one says, of the same file or of another.
+
+Rules of the Compose Specification (section 5, ``extends``): merged as several files are, with the service's own words
+last; relative paths in another file start in its folder; networks, volumes and the like that it names have to be in the
+file that extends it.
+"""
+
+from __future__ import annotations
+
+import os
+import textwrap
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+
+from orch_compose.merge import merge_service
+from orch_compose.paths import rebase_service
+from orch_compose.syntax.budget import Budget, node_size
+from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null
+from orch_compose.syntax.report import Report, nearest
+from orch_compose.syntax.view import View
+
+Read = Callable[[str, Mark, str], MapNode | None]
+"""Another file as it is checked, by its path; where it is asked for, for errors. None: a problem was reported."""
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    path: str
+    """Empty for the file that is loaded."""
+    folder: str
+    services: MapNode
+
+
+class Extending:
+    """Resolves ``extends`` in the files of a stack.
+
+    Args:
+        folder: where relative paths of the stack's files start.
+        read: for other files.
+        report: gets the problems.
+        budget: is charged for every inherited value.
+    """
+
+    def __init__(self, folder: str, read: Read, report: Report, budget: Budget) -> None:
+        self._budget = budget
+        self._resolved: dict[tuple[str, str], MapNode | None] = {}
+        self._folder = folder
+        self._read = read
+        self._report = report
+        self._files: dict[str, _File | None] = {}
+
+    def resolve(self, root: MapNode, included: MapNode | None) -> MapNode:
+        """Returns the file with ``extends`` resolved. Its services may also extend those of ``included``."""
+        services = root.entries.get("services")
+        if not isinstance(services, MapNode):
+            return root
+        imported = View(included, "", self._report).view("services").node.entries
+        file = _File("", self._folder, replace(services, entries={**imported, **services.entries}))
+        self._resolved.clear()
+        entries = {
+            key: node if is_null(node) else self._service(file, key) or node for key, node in services.entries.items()
+        }
+        whole = replace(services, entries=entries)
+        return MapNode({**root.entries, "services": whole}, root.mark, root.key_marks)
+
+    def _service(self, file: _File, key: str) -> MapNode | None:
+        """Returns a service with everything it inherits, or None after an error. Each is resolved only once."""
+        chain: dict[tuple[str, str], tuple[_File, MapNode]] = {}
+        while (file.path, key) not in self._resolved:
+            node = file.services.entries[key]
+            if not isinstance(node, MapNode):
+                node = MapNode({}, node.mark, tag=node.tag)
+            if is_null(node.entries.get("extends")):
+                self._resolved[file.path, key] = node
+                break
+            chain[file.path, key] = (file, node)
+            parent = self._parent(file, key, node, chain)
+            if parent is None:
+                break
+            file, key = parent
+        base = self._resolved.get((file.path, key))
+        for name, (child_file, child) in reversed(chain.items()):
+            if base is not None:
+                self._budget.spend(node_size(base), child.mark_of("extends"), "levels of extends")
+                if file.folder != child_file.folder:
+                    base = rebase_service(base, file.folder)
+                own = {word: value for word, value in child.entries.items() if word != "extends"}
+                base = merge_service(base, replace(child, entries=own))
+            self._resolved[name], file = base, child_file
+        return base
+
+    def _parent(
+        self, file: _File, key: str, node: MapNode, chain: Collection[tuple[str, str]]
+    ) -> tuple[_File, str] | None:
+        """Returns the file and name of the service that ``node`` extends, or None after an error."""
+        mark, where = node.mark_of("extends"), f"services.{key}.extends"
+        name, other = _parse(node.entries["extends"])
+        if not name:
+            self._report.error(mark, where, "service is missing", "it names what is extended", "add service: NAME")
+            return None
+        target = self._open(file, other, mark, where) if other else file
+        if target is None:
+            return None
+        if (target.path, name) in chain:
+            circle = textwrap.shorten(" -> ".join([service for _, service in chain] + [name]), 200)
+            self._report.error(mark, where, "services extend each other in a circle", circle, "remove one of them")
+            return None
+        if name not in target.services.entries:
+            place = f"it is not in {target.path}" if target.path else "it is not in this file"
+            hint = nearest(name, target.services.entries) or "give file: too if it is in another one"
+            self._report.error(mark, where, f"the service {name!r} is not there", place, hint)
+            return None
+        return target, name
+
+    def _open(self, file: _File, name: str, mark: Mark, where: str) -> _File | None:
+        path = os.path.normpath(os.path.join(file.folder, name))
+        if path not in self._files:
+            root = self._read(path, mark, where)
+            services = root.entries.get("services") if root is not None else None
+            if root is not None and not isinstance(services, MapNode):
+                self._report.error(mark, where, f"the file {path} has no services", "", "name the file that has it")
+            found = _File(path, os.path.dirname(path), services) if isinstance(services, MapNode) else None
+            self._files[path] = found
+        return self._files[path]
+
+
+def _parse(wish: Node) -> tuple[str, str]:
+    """Service and file of ``extends: NAME`` or ``extends: {service: NAME, file: PATH}``."""
+    if isinstance(wish, ScalarNode):
+        return wish.text, ""
+    if isinstance(wish, MapNode):
+        values = [wish.entries.get(key) for key in ("service", "file")]
+        service, file = (node.text if isinstance(node, ScalarNode) and not is_null(node) else "" for node in values)
+        return service, file
+    return "", ""

@@ -1,0 +1,254 @@
+"""Joins the steps: files and environment in, a stack or every problem out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from orch_compose.service.relations import read_relations
+from orch_compose.sources import SourceFile, SourceReader
+from orch_compose.stack_name import (
+    NameSource,
+    file_stack_name,
+    folder_stack_name,
+    normalize_stack_name,
+    stack_name_problem,
+)
+from orch_compose.syntax.encoding import replace_invalid
+from orch_compose.syntax.interpolation import interpolate
+from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
+from orch_compose.syntax.report import ComposeError, Problem, Report, nearest
+from orch_compose.syntax.view import View
+
+if TYPE_CHECKING:
+    from orch_cli.build.request import Build
+    from orch_compose.project import ReadFile
+    from orch_proto.specs_pb2 import StackSpec
+
+__all__ = ["LoadedStack", "Model", "Options", "SourceFile", "build_stack", "load_model", "load_stack", "read_from_disk"]
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """The merged file before it becomes a stack: what ``orch stack config`` prints."""
+
+    name: str
+    root: MapNode
+    folder: str
+    variables: Mapping[str, str]
+    warnings: tuple[Problem, ...]
+    name_source: NameSource
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedStack:
+    """What a deploy needs."""
+
+    spec: StackSpec
+    builds: tuple[Build, ...]
+    warnings: tuple[Problem, ...]
+    source: str
+    name_source: NameSource
+    folder: str
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """How a stack is loaded.
+
+    Args:
+        folder: relative paths start here: the folder of the first file.
+        environment: the client's variables.
+        stack: the name from the command line; empty: see `NameSource`.
+        profiles: active profiles; ``*`` means all.
+        env_files: texts of ``--env-file``, in order; with none, ``.env`` in the folder is read when it is there.
+    """
+
+    folder: str
+    environment: Mapping[str, str]
+    stack: str = ""
+    profiles: frozenset[str] = frozenset()
+    env_files: tuple[SourceFile, ...] = ()
+
+
+def read_from_disk(path: str, limit: int) -> bytes:
+    """Reads a file that the stack names, at most ``limit`` bytes and one more (so that too much is noticed)."""
+    with open(path, "rb") as stream:
+        return stream.read(limit + 1)
+
+
+def load_model(files: Sequence[SourceFile], options: Options, read_file: ReadFile = read_from_disk) -> Model:
+    """Reads, interpolates, checks and merges the files.
+
+    Raises:
+        ComposeError: with every problem found.
+    """
+    report = Report()
+    reader = SourceReader(read_file, report)
+    variables = reader.variables(options.folder, options.env_files, options.environment)
+    raw = [root for file in files if (root := reader.parse(file)) is not None]
+    report.raise_if_problems()
+    if not raw:
+        raise ComposeError([Problem(None, "", "no stack file is given", "", "name one, or give it with -c")])
+    name, name_source = _stack_name(raw, files[0].name, options, variables, report)
+    variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
+    merged = _active_services(reader.combine(raw, options.folder, variables), options.profiles, report)
+    report.raise_if_problems()
+    return Model(name, merged, options.folder, variables, tuple(report.warnings), name_source)
+
+
+def load_stack(files: Sequence[SourceFile], options: Options, read_file: ReadFile = read_from_disk) -> LoadedStack:
+    """Loads a stack from its files.
+
+    Raises:
+        ComposeError: with every problem found.
+    """
+    model = load_model(files, options, read_file)
+    return build_stack(model, "\n---\n".join(replace_invalid(file.text) for file in files), read_file)
+
+
+def build_stack(
+    model: Model, source: str, read_file: ReadFile = read_from_disk, *, check_only: bool = False
+) -> LoadedStack:
+    """Turns a merged model into the stack's specs.
+
+    With ``check_only``, a secret or config whose content is unavailable is a warning. Do not deploy the result.
+
+    Raises:
+        ComposeError: with every problem found.
+    """
+    # Imported here: protobuf is the largest part of the start-up, and a file with problems in its form never needs it.
+    from orch_compose import project as projects
+    from orch_compose.service.spec import read_service
+    from orch_model.templates.placeholders import has_placeholder
+    from orch_proto.specs_pb2 import StackSpec
+
+    report = Report(warnings=list(model.warnings))
+    root = View(model.root, "", report)
+    project = projects.Project(model.name, model.folder, model.variables, read_file, report, check_only=check_only)
+    networks = projects.read_networks(root, project)
+    volumes = projects.read_volumes(root, project)
+    secrets = projects.read_secrets(root, project)
+    configs = projects.read_configs(root, project)
+    spec = StackSpec(name=model.name, secrets=secrets, configs=configs)
+    builds = []
+    relations = read_relations(root)
+    for key, view in sorted(root.named("services"), key=lambda pair: pair[0]):
+        service, build = read_service(key, view, root, project, relations)
+        spec.services.append(service)
+        if build is not None:
+            builds.append(build)
+    report.raise_if_problems()
+    for key in sorted(project.used_networks):
+        item = project.networks[key]
+        if item.external:
+            spec.external_networks.append(item.name)
+        else:
+            spec.networks.append(networks[key])
+    for key in sorted(project.used_volumes):
+        # One whose name has placeholders is many: the nodes make each when a task needs it.
+        if not project.volumes[key].external and not has_placeholder(project.volumes[key].name):
+            spec.volumes.append(volumes[key])
+    spec.external_secrets.extend(sorted(item.name for item in project.secrets.values() if item.external))
+    spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
+    _check_names(spec, report)
+    report.raise_if_problems()
+    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.folder)
+
+
+def _check_names(spec: StackSpec, report: Report) -> None:
+    for kind, items in (
+        ("network", spec.networks),
+        ("secret", spec.secrets),
+        ("config", spec.configs),
+        ("volume", spec.volumes),
+    ):
+        # Several keys may name one object, as long as they agree about it.
+        seen: dict[str, bytes] = {}
+        for index in reversed(range(len(items))):
+            name, content = items[index].annotations.name, items[index].SerializeToString(deterministic=True)
+            if name not in seen:
+                seen[name] = content
+            elif seen[name] == content:
+                del items[index]
+            else:
+                report.error(None, f"{kind}s", f"two of them have the name {name!r}", "", "give one another name:")
+
+
+def _stack_name(
+    roots: list[MapNode], first_file: str, options: Options, variables: Mapping[str, str], report: Report
+) -> tuple[str, NameSource]:
+    mark: Mark | None = None
+    written = ""
+    for root in roots:
+        node = root.entries.get("name")
+        if node is not None and not is_null(node):
+            replaced = interpolate(node, variables, "name", Report(), set())
+            written, mark = getattr(replaced, "text", ""), root.mark_of("name")
+    candidates = {
+        NameSource.COMMAND_LINE: options.stack,
+        NameSource.KEY: normalize_stack_name(written) or written,
+        NameSource.VARIABLE: variables.get("COMPOSE_PROJECT_NAME", ""),
+        NameSource.FILE: file_stack_name(first_file),
+        NameSource.FOLDER: folder_stack_name(options.folder),
+    }
+    source = next((source for source in NameSource if candidates[source]), NameSource.FOLDER)
+    name = candidates[source]
+    if problem := stack_name_problem(name):
+        mark, where = (mark, "name") if source is NameSource.KEY else (None, source.value)
+        report.error(mark, where, f"{name!r} cannot name a stack", problem, "give a name with --stack NAME")
+    return name, source
+
+
+def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:
+    """The file without the services whose profiles are not active; says once which were left out."""
+    top = View(root, "", report)
+    services = top.view("services").node
+    if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
+        top.warn("services", "there are no services", "only secrets and configs are created, as in Swarm")
+        return root
+    kept: dict[str, Node] = {}
+    known: set[str] = set()
+    left_out = []
+    for key, node in services.entries.items():
+        if key.startswith("x-"):
+            continue
+        if not isinstance(node, MapNode):
+            report.error(
+                services.mark_of(key),
+                f"services.{key}",
+                "the service is empty",
+                "it needs image or build",
+                "add image: name:tag",
+            )
+            continue
+        wanted = View(node, f"services.{key}", report).unique_words("profiles")
+        known.update(wanted)
+        if not wanted or "*" in profiles or profiles & set(wanted):
+            kept[key] = node
+        else:
+            left_out.append(f"{key} ({', '.join(wanted)})")
+    for profile in sorted(profiles - known - {"*"}):
+        report.error(
+            None,
+            "--profile",
+            f"no service has the profile {profile!r}",
+            "",
+            nearest(profile, known) or "look at profiles: in the file",
+        )
+    if left_out:
+        report.warn(
+            None, "profiles", f"left out: {', '.join(left_out)}", "their profiles are not active", "use --profile NAME"
+        )
+    if not kept:
+        report.error(
+            services.mark,
+            "services",
+            "there are no services",
+            "all of them are left out" if left_out else "",
+            "add one, or use --profile",
+        )
+    return MapNode(
+        {**root.entries, "services": MapNode(kept, services.mark, services.key_marks)}, root.mark, root.key_marks
+    )

@@ -1,0 +1,1 @@
+"""Converts the attributes of one service into a ``ServiceSpec``."""

@@ -1,0 +1,43 @@
+"""``blkio_config``: a service's share of block I/O, and its limits by device of the node."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_compose.syntax.view import View
+from orch_proto.types_pb2 import BlockDeviceLimit, Limits
+
+#: Keys of ``blkio_config``, with the key of their entries, and the field of a device that they set.
+_BY_DEVICE: Final = {
+    "weight_device": ("weight", "weight"),
+    "device_read_bps": ("rate", "read_bytes_per_s"),
+    "device_write_bps": ("rate", "write_bytes_per_s"),
+    "device_read_iops": ("rate", "reads_per_s"),
+    "device_write_iops": ("rate", "writes_per_s"),
+}
+
+
+def read_block_io(service: View, limits: Limits) -> None:
+    """Notes ``blkio_config`` in the limits of a service's tasks."""
+    config = service.view("blkio_config")
+    limits.blkio_weight = config.integer("weight", 10, 1000) or 0
+    devices: dict[str, BlockDeviceLimit] = {}
+    for key, (entry_key, field) in _BY_DEVICE.items():
+        for node, path in config.items(key):
+            entry = View(node, path, service.report)
+            device = entry.text("path") or ""
+            if not device.startswith("/"):
+                entry.error("path", f"{device!r} is no device", "it is an absolute path on the node", "write /dev/sda")
+                continue
+            if key == "weight_device":
+                value = entry.integer(entry_key, 10, 1000)
+            elif key.endswith("_bps"):
+                value = entry.size_bytes(entry_key, 1)
+            else:
+                value = entry.integer(entry_key, 1)
+            if value is None:
+                if not entry.has(entry_key):
+                    entry.error(entry_key, "it is needed", "without it there is no limit")
+                continue
+            setattr(devices.setdefault(device, BlockDeviceLimit(path=device)), field, value)
+    limits.blkio_devices.extend(devices[device] for device in sorted(devices))

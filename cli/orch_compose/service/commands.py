@@ -1,0 +1,70 @@
+"""Commands of a service: its program, and what runs in its containers after their start and before their stop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from orch_compose.syntax.encoding import valid_text
+from orch_compose.syntax.nodes import ListNode, ScalarNode, describe
+from orch_compose.syntax.units import split_command
+from orch_compose.syntax.view import View
+from orch_proto.types_pb2 import Hook
+
+
+def read_command(service: View, key: str) -> list[str] | None:
+    """Words of a command; None: the image's; empty: none."""
+    node = service.get(key)
+    if isinstance(node, ListNode):
+        words = []
+        for index, item in enumerate(node.items):
+            if isinstance(item, ScalarNode) and isinstance(item.value, str):
+                words.append(item.text)
+            else:
+                service.report.error(
+                    item.mark,
+                    f"{service.where(key)}[{index}]",
+                    "the words of a command are text",
+                    f"this is {describe(item)}",
+                    "put it in quotes",
+                )
+        return words
+    if not isinstance(node, ScalarNode):
+        return None
+    if not isinstance(node.value, str):
+        service.error(key, "a command is text or a list of texts", f"this is {describe(node)}", "put it in quotes")
+        return None
+    try:
+        return split_command(node.text)
+    except ValueError as error:
+        service.error(key, f"{node.text!r} is no command", str(error), "close the quote, or write a list")
+        return None
+
+
+def read_hooks(service: View, key: str, variables: Mapping[str, str]) -> list[Hook]:
+    """Commands that run one after the other; a variable without a value takes the client's."""
+    hooks = []
+    for node, path in service.items(key):
+        view = View(node, path, service.report)
+        command = read_command(view, "command")
+        if not command:
+            view.error("command", "it is needed", "it says what is run", "add command:")
+            continue
+        directory = view.text("working_dir") or ""
+        if directory and not directory.startswith("/"):
+            view.error("working_dir", f"{directory!r} is no absolute path", "it is a path in the container")
+        env = {
+            name: variables.get(name) if value is None else value for name, value in view.pairs("environment").items()
+        }
+        hooks.append(
+            Hook(
+                command=command,
+                user=view.text("user") or "",
+                working_dir=directory,
+                env=[
+                    valid_text(f"{name}={value}", node.mark, path, view.report)
+                    for name, value in sorted(env.items())
+                    if value is not None
+                ],
+            )
+        )
+    return hooks

@@ -1,0 +1,50 @@
+"""The devices of a service: ``/dev/fuse``, ``/dev/sda:/dev/disk:r``, or a mapping."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from orch_compose.syntax.nodes import MapNode, ScalarNode
+from orch_compose.syntax.view import View
+from orch_proto.types_pb2 import DeviceMapping
+
+_RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
+
+
+def read_devices(service: View) -> list[DeviceMapping]:
+    """The devices that a service asks for; sorted by their path in the container."""
+    result = []
+    for node, path in service.items("devices"):
+        if isinstance(node, MapNode):
+            view = View(node, path, service.report)
+            source = view.text("source") or ""
+            words = [source, view.text("target") or source, view.text("permissions") or "rwm"]
+        elif isinstance(node, ScalarNode):
+            words = node.text.split(":")
+            if len(words) == 2 and words[1] and set(words[1]) <= set("rwm"):
+                words.insert(1, words[0])
+        else:
+            continue
+        host = words[0]
+        container = words[1] if len(words) > 1 else host
+        permissions = words[2] if len(words) > 2 else "rwm"
+        if len(words) > 3 or not host.startswith("/") or not container.startswith("/"):
+            why = "it is HOST[:CONTAINER[:rwm]] with absolute paths"
+            service.report.warn(node.mark, path, f"{':'.join(words)!r} is ignored, as in Swarm", why, "write /dev/fuse")
+        elif not permissions or set(permissions) - set("rwm"):
+            why = "they are r, w and m"
+            service.report.error(node.mark, path, f"{permissions!r} are no permissions", why, "write rwm")
+        else:
+            result.append(DeviceMapping(host_path=host, container_path=container, permissions=permissions))
+    return sorted(result, key=lambda device: device.container_path)
+
+
+def read_device_rules(service: View) -> list[str]:
+    """Rules that allow devices by their numbers."""
+    rules = service.unique_words("device_cgroup_rules")
+    for rule in rules:
+        if not _RULE.fullmatch(rule):
+            why = "it is a kind (a, b, c), MAJOR:MINOR with * for any, and rwm or a part of it"
+            service.error("device_cgroup_rules", f"{rule!r} is no rule", why, "write c 189:* rwm")
+    return rules

@@ -1,0 +1,62 @@
+"""Reads the ``env_file`` entries of a service."""
+
+from collections.abc import Mapping
+
+from orch_compose.project import Project
+from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_either_dialect, parse_raw_env_file
+from orch_compose.syntax.encoding import decode
+from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
+from orch_compose.syntax.view import View, variable_hint
+
+
+def read_env_files(service: View, project: Project, environment: Mapping[str, str | None]) -> dict[str, str]:
+    """Returns the variables of all env files; later files win. Problems go to the report.
+
+    As in Compose, ``$NAME`` is looked up in the project's variables, the service's ``environment``, the file itself,
+    and earlier files, in that order.
+    """
+    own = {name: value for name, value in environment.items() if value is not None}
+    values: dict[str, str] = {}
+    for node, where in service.items("env_file"):
+        if isinstance(node, ScalarNode) and not node.text:
+            project.report.error(node.mark, where, "the path is empty", "", variable_hint(node))
+            continue
+        entry = View(node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, project.report)
+        name = entry.text("path")
+        if name is None:
+            if not entry.has("path"):
+                entry.error("path", "path is missing", "an env file needs one", "add path:")
+            continue
+        full = project.path(name)
+        text = _read(full, entry.mark("path"), where, project, required=entry.boolean("required") is not False)
+        variables = {**own, **project.variables_at(entry.get("path"))}
+        try:
+            if entry.choice("format", ("raw",)) == "raw":
+                read = parse_raw_env_file(text, variables)
+            else:
+                read = parse_either_dialect(text, variables, full, project.report, values)
+        except EnvFileError as error:
+            project.report.error(Mark(full, error.line), service.where("env_file"), error.what, "", error.hint)
+            continue
+        for key, value in read.items():
+            if (known := variables.get(key) if value is None else value) is not None:
+                values[key] = known
+    return values
+
+
+def _read(full: str, mark: Mark, path: str, project: Project, *, required: bool) -> str:
+    """Returns the text of the file, which is empty if it cannot be read."""
+    try:
+        data = project.read_file(full, MAX_BYTES)
+    except FileNotFoundError:
+        if required:
+            hint = "create it, or write {path: …, required: false}"
+            project.report.error(mark, path, f"the env file {full} is not there", "", hint)
+        return ""
+    except OSError as error:
+        project.report.error(mark, path, f"cannot read {full}", error.strerror or str(error))
+        return ""
+    if len(data) > MAX_BYTES:
+        project.report.error(mark, path, f"the env file {full} is too large", f"the limit is {MAX_BYTES} bytes")
+        return ""
+    return decode(data)

@@ -1,0 +1,51 @@
+"""The namespaces in which a service's tasks have the node's own: ``pid``, ``ipc``, ``uts``, ``cgroup``, ``userns``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_compose.syntax.view import View
+from orch_proto.specs_pb2 import ContainerSpec
+
+#: What may be written beside ``host``, and means what every task has anyway.
+_PRIVATE: Final = {"pid": (), "ipc": ("private", "shareable"), "uts": (), "cgroup": ("private",)}
+_USERNS_MODES: Final = {"host": False, "private": True, "auto": True}
+
+
+def _user_namespace(service: View, spec: ContainerSpec) -> str:
+    """Returns "private", "host", or an empty string for the node's default."""
+    mode = service.text("userns_mode") or ""
+    if mode and mode not in _USERNS_MODES:
+        service.warn("userns_mode", f"{mode!r} is ignored", f"known: {', '.join(_USERNS_MODES)}")
+    choices = {service.boolean("userns"), service.view("x-orch").boolean("userns"), _USERNS_MODES.get(mode)}
+    if True not in choices:
+        return "host" if False in choices else ""
+    if False in choices:
+        key = "userns_mode" if mode else "userns"
+        service.error(key, "the settings conflict", "userns, x-orch.userns and userns_mode differ", "keep one of them")
+    if spec.privileges.privileged:
+        why = "a user namespace takes away all privileges on the node"
+        service.error("privileged", "cannot be combined with userns", why, "remove one of them")
+    return "private"
+
+
+def read_namespaces(service: View, spec: ContainerSpec) -> None:
+    """Notes the namespaces that are to be the node's."""
+    spec.namespaces.user = _user_namespace(service, spec)
+    for key, private in _PRIVATE.items():
+        text = service.text(key)
+        if text is None or text in private:
+            continue
+        if text != "host":
+            why = "tasks may be on different nodes, so that none can join another's"
+            hint = f"write host, or leave {key} out"
+            if key in ("pid", "ipc"):
+                service.warn(key, f"{text!r} is ignored, as in Swarm", why, hint)
+            else:
+                service.error(key, f"{text!r} is not possible", why, hint)
+        else:
+            setattr(spec.namespaces, key, "host")
+    if spec.namespaces.uts == "host" and (service.has("hostname") or service.has("domainname")):
+        service.error(
+            "hostname", "the host's name is not the task's to set", "uts: host is given", "remove one of them"
+        )

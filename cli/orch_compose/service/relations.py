@@ -1,0 +1,66 @@
+"""What the services of a file say about each other, collected in one pass."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from orch_compose.syntax.nodes import ListNode
+from orch_compose.syntax.view import View
+
+
+@dataclass(frozen=True, slots=True)
+class Relations:
+    """Facts about services, by their keys in the file."""
+
+    #: The aliases that other services' ``links`` give a service.
+    aliases: dict[str, list[str]] = field(default_factory=dict)
+    #: Services that another one waits for to complete.
+    awaited: set[str] = field(default_factory=set)
+    #: Pairs of a service and an entry of its ``depends_on`` that cannot be honoured.
+    ignored_dependencies: set[tuple[str, str]] = field(default_factory=set)
+
+
+def read_relations(root: View) -> Relations:
+    """Reads ``links`` and ``depends_on`` of all services."""
+    relations = Relations()
+    services = dict(root.named("services"))
+    for service in services.values():
+        for word in service.words("links"):
+            target, _, alias = word.partition(":")
+            if alias:
+                relations.aliases.setdefault(target, []).append(alias)
+        for name, table in service.named("depends_on"):
+            if table.text("condition") == "service_completed_successfully":
+                relations.awaited.add(name)
+    _check_dependencies(services, relations)
+    return relations
+
+
+def _check_dependencies(services: dict[str, View], relations: Relations) -> None:
+    """Finds missing services and cycles by an iterative depth-first search."""
+
+    def reject(key: str, name: str, entry: View, what: str, hint: str) -> None:
+        relations.ignored_dependencies.add((key, name))
+        # Swarm ignores the list form and rejects the mapping, so working stack files have mistakes only in lists.
+        if isinstance(services[key].get("depends_on"), ListNode):
+            entry.warn("", what, "this dependency is ignored, as in Swarm", hint)
+        else:
+            entry.error("", what, "", hint)
+
+    unvisited = {key: iter(sorted(dict(view.named("depends_on")).items())) for key, view in services.items()}
+    for start in sorted(services):
+        path = {start: unvisited.pop(start)} if start in unvisited else {}
+        while path:
+            key = next(reversed(path))
+            name, entry = next(path[key], ("", None))
+            if entry is None:
+                path.popitem()
+            elif name in unvisited:
+                path[name] = unvisited.pop(name)
+            elif name in path:
+                what = "a service cannot depend on itself" if name == key else f"{key} and {name} depend on each other"
+                reject(key, name, entry, what, "remove it")
+            elif name not in services and entry.boolean("required") is False:
+                relations.ignored_dependencies.add((key, name))
+            elif name not in services:
+                reject(key, name, entry, f"the service {name!r} is not there", "add it, or activate its profile")

@@ -1,0 +1,113 @@
+"""A node's disk: a sparse ext4 image mounted on its state folder, so that a power cut can drop unsynced data.
+
+`mount -o loop` sets the autoclear flag, so the kernel frees the loop device together with the last mount.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import struct
+from pathlib import Path
+from typing import Final
+
+from orch_playground import tools
+from orch_playground.layout import NodePlace
+from orch_playground.processes import wait_until
+from orch_rpc.errors import OrchError
+
+_MAX_BYTES: Final = 64 << 30
+_RELEASE_LIMIT_S: Final = 2.0
+# include/uapi/linux/ext4.h
+_EXT4_IOC_SHUTDOWN: Final = 0x8004587D
+_EXT4_GOING_FLAGS_NOLOGFLUSH: Final = 2
+# A sparse file reads as zeros, so nothing needs to be initialized.
+_MKFS_OPTIONS: Final = (
+    *("-q", "-m", "0", "-J", "size=32", "-O", "sparse_super2,^resize_inode"),
+    *("-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,num_backup_sb=0,packed_meta_blocks=1"),
+)
+# Without noauto_da_alloc, ext4 hides a missing sync before a rename. Other file systems do not.
+_MOUNT_OPTIONS: Final = "loop,noinit_itable,noauto_da_alloc"
+
+
+def create(node: NodePlace) -> None:
+    """Creates and mounts the node's disk.
+
+    Raises:
+        OrchError: the host lacks loop devices, ext4 or mkfs.ext4. The node can still use a plain folder.
+    """
+    node.disk_image.touch(mode=0o600, exist_ok=False)
+    try:
+        os.truncate(node.disk_image, min(_MAX_BYTES, shutil.disk_usage(node.disk_image).free))
+        tools.run("mkfs.ext4", *_MKFS_OPTIONS, str(node.disk_image))
+        mount(node)
+    except OrchError:
+        node.disk_image.unlink()
+        raise
+
+
+def mount(node: NodePlace) -> None:
+    """Mounts the node's disk, unless it is mounted or the node has none.
+
+    Raises:
+        OrchError: the mount failed.
+    """
+    if not node.disk_image.exists() or node.state_dir.is_mount():
+        return
+    node.state_dir.mkdir(exist_ok=True)
+    tools.run("mount", "-t", "ext4", "-o", _MOUNT_OPTIONS, str(node.disk_image), str(node.state_dir))
+    # The daemon's log lives outside the disk: its last lines matter most after a power cut.
+    with contextlib.suppress(FileExistsError):
+        node.log_file.symlink_to(node.disk_image.with_suffix(".log"))
+
+
+def drop_unsynced_data(node: NodePlace) -> None:
+    """Shuts the node's file system down without flushing data or journal. Never touches any other file system."""
+    try:
+        descriptor = os.open(node.state_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    except OSError:
+        return
+    try:
+        device = os.fstat(descriptor).st_dev
+        if _is_disk_of(node, Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}")):
+            fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _EXT4_GOING_FLAGS_NOLOGFLUSH))
+    finally:
+        os.close(descriptor)
+
+
+def sync(node: NodePlace) -> None:
+    """Writes everything to the node's disk, as an orderly shutdown does."""
+    if node.state_dir.is_mount():
+        tools.attempt("sync", "--file-system", str(node.state_dir))
+
+
+def remount(node: NodePlace) -> None:
+    """Mounts a disk again that was shut down and unmounted, which replays its journal.
+
+    Raises:
+        OrchError: the mount failed.
+    """
+    if not node.disk_image.exists():
+        return
+    with contextlib.suppress(OSError):
+        node.state_dir.rmdir()  # also detaches the copies of the mount in other mount namespaces
+    wait_until(lambda: not _is_attached(node), _RELEASE_LIMIT_S)
+    if _is_attached(node):
+        # Something keeps the dead file system open, such as a shell in the folder. Leave the old image to it.
+        copy = node.disk_image.with_suffix(".copy")
+        tools.run("cp", "--sparse=always", str(node.disk_image), str(copy))
+        copy.rename(node.disk_image)
+    mount(node)
+
+
+def _is_attached(node: NodePlace) -> bool:
+    return any(_is_disk_of(node, device) for device in Path("/sys/block").glob("loop*"))
+
+
+def _is_disk_of(node: NodePlace, device: Path) -> bool:
+    try:
+        return node.disk_image.samefile(os.fsdecode((device / "loop/backing_file").read_bytes().rstrip(b"\n")))
+    except OSError:
+        return False

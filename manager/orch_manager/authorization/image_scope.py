@@ -1,0 +1,40 @@
+"""Keeps the image calls of a user with a stack prefix from changing what other stacks run."""
+
+from __future__ import annotations
+
+import time
+
+from orch_manager.authorization.ownership import owns
+from orch_manager.store.tables import Reader
+from orch_model.image_mounts import all_images
+from orch_model.image_scope import ImageScope, repository_of
+from orch_proto.node_pb2 import RelayCall
+from orch_proto.objects_pb2 import Service
+from orch_proto.stack_prefix import prefix_covers
+from orch_rpc.errors import PermissionDenied
+
+
+def confine_image_call(reader: Reader, prefix: str, call: RelayCall) -> None:
+    """Checks the names in a call, and attaches the scope by which the node checks those in archives and builds.
+
+    Raises:
+        PermissionDenied: the call assigns a name outside the scope.
+    """
+    call.stack_prefix = prefix
+    call.ClearField("reserved_images")
+    if not prefix:
+        return
+    scope = ImageScope(prefix, _used_by_others(reader, prefix))
+    call.reserved_images.extend(scope.reserved)
+    name = call.image_import.reference or call.image_fetch.reference
+    if name and (refusal := scope.refusal(name)):
+        raise PermissionDenied(*refusal)
+    if call.HasField("image_fetch"):
+        # A time in the future would outrank an admin's later builds.
+        call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, time.time_ns() // 1_000_000)
+
+
+def _used_by_others(reader: Reader, prefix: str) -> tuple[str, ...]:
+    others = (service for service in reader.all(Service) if not owns(reader, prefix, service))
+    names = {repository_of(each.image) for service in others for each in all_images(service.spec.task.container)}
+    return tuple(sorted(name for name in names if prefix_covers(prefix, name)))

@@ -1,0 +1,102 @@
+"""Which objects belong to a user who is limited to a stack prefix, and which objects that user sees.
+
+An object of a stack belongs to whoever may deploy that stack, whatever its name and labels are. Only an object
+without a stack is judged by its own name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_manager.queries import Predicate, name_of, predicate
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import Reader
+from orch_model.registries import is_cluster_login
+from orch_model.volume_drivers import ANONYMOUS_PREFIX
+from orch_proto.control_pb2 import Filter
+from orch_proto.node_pb2 import NodeCallResult
+from orch_proto.objects_pb2 import Cluster
+from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Secret
+from orch_proto.objects_pb2 import Stack
+from orch_proto.objects_pb2 import Task
+from orch_proto.objects_pb2 import Volume
+from orch_proto.stack_prefix import covered_stacks
+from orch_proto.stack_prefix import prefix_covers
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import PermissionDenied
+
+
+def out_of_scope(prefix: str, what: str) -> PermissionDenied:
+    """Returns the error for something that is outside a prefix."""
+    return PermissionDenied(
+        f"cannot access {what}",
+        f"it is not part of your stacks: you are limited to stacks named {covered_stacks(prefix)}",
+        "use one of your own, or ask an admin for a certificate without the limit",
+    )
+
+
+def owns(reader: Reader, prefix: str, item: StoreObject) -> bool:
+    """Whether an object is within a prefix."""
+    if isinstance(item, Cluster | Node):
+        return False
+    stack = item if isinstance(item, Stack) else reader.get(Stack, item.stack_id)
+    if stack is not None:
+        return prefix_covers(prefix, stack.annotations.name)
+    return _covers(reader, prefix, type(item), name_of(item))
+
+
+def owns_name(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
+    """Whether the object with exactly this name is within a prefix, or would be if it were created."""
+    if found := reader.find(kind, name=name):
+        return all(owns(reader, prefix, item) for item in found)
+    return _covers(reader, prefix, kind, name)
+
+
+def _covers(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
+    if kind is Secret and is_cluster_login(name):
+        return False
+    if kind is Volume and name.startswith(ANONYMOUS_PREFIX):
+        return False
+    # The prefix "team_a" does not cover the stack "team", whose volume "a_data" is named "team_a_data".
+    enclosing = (prefix[:index] for index, character in enumerate(prefix) if character == "_")
+    return prefix_covers(prefix, name) and not any(reader.find(Stack, name=each) for each in enclosing)
+
+
+def _is_visible(reader: Reader, prefix: str, item: StoreObject) -> bool:
+    return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
+
+
+def require_visible(reader: Reader, item: StoreObject) -> None:
+    """Checks that the current caller may read an object.
+
+    Raises:
+        PermissionDenied: it belongs to a stack outside the caller's prefix.
+    """
+    prefix = current_call().caller.stack_prefix
+    if not _is_visible(reader, prefix, item):
+        raise out_of_scope(prefix, name_of(item))
+
+
+def visible_matches(reader: Reader, filters: Iterable[Filter]) -> Predicate:
+    """Returns a predicate for the objects that match the filters and that the current caller may read.
+
+    Raises:
+        InvalidArgument: a filter is not valid.
+    """
+    prefix, matches = current_call().caller.stack_prefix, predicate(reader, filters)
+    return lambda item: _is_visible(reader, prefix, item) and matches(item)
+
+
+def hide_other_stacks(reader: Reader, result: NodeCallResult) -> None:
+    """Removes the volumes and tasks that the current caller may not read from a node's answer."""
+    if not (prefix := current_call().caller.stack_prefix):
+        return
+    volumes, stats = result.volume_list.volumes, result.task_stats.stats
+    for index in reversed(range(len(volumes))):
+        if not owns_name(reader, prefix, Volume, volumes[index].name):
+            del volumes[index]
+    for index in reversed(range(len(stats))):
+        task = reader.get(Task, stats[index].task_id)
+        if task is None or not owns(reader, prefix, task):
+            del stats[index]

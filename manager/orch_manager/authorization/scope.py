@@ -1,0 +1,364 @@
+"""What a user may touch whose role `deploy` is limited to stacks with a prefix.
+
+A request may name only objects that the user owns (see `ownership`). That includes what a service uses, because
+mounting a secret reveals it. A service may not leave its container either: no bind mounts, host namespaces,
+capabilities, devices or privileges. A method without a check here is denied.
+
+Each check looks a reference up exactly as its handler does. A handler that waits before its lookup uses `rechecked`.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final, TypeVar
+
+from orch_manager import task_states as states
+from orch_manager.authorization.ownership import SHARED_NETWORK
+from orch_manager.authorization.ownership import is_shared
+from orch_manager.authorization.ownership import out_of_scope
+from orch_manager.authorization.ownership import owns
+from orch_manager.authorization.ownership import owns_name
+from orch_manager.control.log_targets import find_target
+from orch_manager.control_loops.allocator.planning import cluster_range_check
+from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.queries import kind_of, label_of, name_of, resolve
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import Reader
+from orch_manager.store.transaction import Transaction
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
+from orch_model.privileges import APPARMOR_PROFILE
+from orch_model.volume_drivers import ANONYMOUS_PREFIX, file_system_of, is_local_driver
+from orch_proto import control_pb2 as control
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.published_ports import PortIndex
+from orch_proto.published_ports import place_of
+from orch_proto.specs_pb2 import (
+    ConfigSpec,
+    ContainerSpec,
+    NetworkSpec,
+    SecretSpec,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+    VolumeSpec,
+)
+from orch_proto.stack_prefix import prefix_covers
+from orch_proto.types_pb2 import MountType
+from orch_rpc.authorization import current_call
+from orch_rpc.callers import Caller
+from orch_rpc.errors import NotFound, PermissionDenied
+
+_Result = TypeVar("_Result")
+_KINDS: Final[Mapping[type, Kind]] = {
+    ServiceSpec: Service,
+    NetworkSpec: Network,
+    SecretSpec: Secret,
+    ConfigSpec: Config,
+    VolumeSpec: Volume,
+}
+_CONFINED_MOUNTS: Final = (MountType.MOUNT_TYPE_VOLUME, MountType.MOUNT_TYPE_TMPFS, MountType.MOUNT_TYPE_IMAGE)
+#: The handlers of these methods answer with visible objects only (see `ownership`).
+_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/CallNodes")
+#: These methods concern no stack's objects.
+_UNSCOPED: Final = (
+    "Control/ClusterInfo",
+    "Control/ReportRefusal",
+    "Control/SendToNode",
+    "CA/GetRootCertificate",
+    "CA/NodeCertificateStatus",
+    "CA/RootStatus",
+    "grpc.health.v1.Health/Check",
+    "grpc.health.v1.Health/List",
+    "grpc.health.v1.Health/Watch",
+)
+
+
+def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
+    """Returns a write that first repeats the current call's scope check in its own transaction.
+
+    While a write waits, a name can pass to another object, or turn into the prefix of another object's id.
+    """
+    call = current_call()
+
+    def checked(transaction: Transaction) -> _Result:
+        StackScope(transaction)(call.caller, call.method, request)
+        return write(transaction)
+
+    return checked if call.caller.stack_prefix else write
+
+
+class StackScope:
+    """Checks requests of limited users: `orch_rpc.authorization.Policy.check_scope`.
+
+    Args:
+        reader: the store.
+    """
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._checks: dict[str, Callable[[str, Any], None]] = {
+            **dict.fromkeys((*_FILTERED, *_UNSCOPED), lambda _prefix, _request: None),
+            "Control/ApplyStack": self._apply,
+            "Control/PlanStack": self._apply,
+            "Control/RemoveStack": lambda prefix, request: _require(prefix, f"stack {request.name}", request.name),
+            "Control/Create": self._create,
+            "Control/Update": self._update,
+            "Control/Remove": self._remove,
+            "Control/ScaleServices": self._scale,
+            "Control/Logs": self._logs,
+            "Control/Exec": self._exec,
+        }
+
+    def __call__(self, caller: Caller, method: str, request: Any) -> None:
+        """Refuses what is outside of the caller's prefix.
+
+        Raises:
+            PermissionDenied: it is, or the method is none that limited users may call.
+        """
+        check = self._checks.get(method)
+        if check is None:
+            raise PermissionDenied(f"cannot answer {method}", f"{caller} is limited to stacks", "ask an admin")
+        check(caller.stack_prefix, request)
+
+    # ---- requests ------------------------------------------------------------------------------------
+
+    def _apply(self, prefix: str, request: control.ApplyStackRequest) -> None:
+        spec: StackSpec = request.spec
+        _require(prefix, f"stack {spec.name}", spec.name)
+        named: tuple[Any, ...] = (*spec.networks, *spec.secrets, *spec.configs, *spec.volumes, *spec.services)
+        for each in named:
+            self._definition(prefix, each)
+        self._require_names(prefix, Secret, spec.external_secrets)
+        self._require_names(prefix, Config, spec.external_configs)
+        self._require_names(prefix, Network, spec.external_networks)
+        self._check_networks(prefix, spec.networks)
+        for volume in spec.volumes:
+            _check_volume(prefix, volume)
+        self._services(prefix, spec.services)
+
+    def _create(self, prefix: str, request: control.CreateRequest) -> None:
+        word = request.spec.WhichOneof("spec") or ""
+        spec = getattr(request.spec, word)
+        self._definition(prefix, spec)
+        _check_volume(prefix, request.spec.volume)
+        self._check_networks(prefix, [request.spec.network])
+        if isinstance(spec, ServiceSpec):
+            self._services(prefix, [spec])
+
+    def _update(self, prefix: str, request: control.UpdateRequest) -> None:
+        present = resolve(self._reader, kind_of(request.kind), request.id)
+        self._require_object(prefix, present)
+        if word := request.spec.WhichOneof("spec"):
+            # Other stacks find their external volumes, secrets and configs by name.
+            self._definition(prefix, getattr(request.spec, word), present_name=name_of(present))
+        if request.rollback and isinstance(present, Service):
+            # An admin may have deployed the previous version with rights that were since withdrawn.
+            self._services(prefix, [present.previous_spec])
+        _check_volume(prefix, request.spec.volume)
+        self._check_networks(prefix, [request.spec.network])
+        if request.spec.WhichOneof("spec") == "service":
+            self._services(prefix, [request.spec.service])
+
+    def _remove(self, prefix: str, request: control.RemoveRequest) -> None:
+        self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.reference))
+
+    def _scale(self, prefix: str, request: control.ScaleServicesRequest) -> None:
+        for each in request.scales:
+            self._require_object(prefix, resolve(self._reader, Service, each.service))
+
+    def _logs(self, prefix: str, request: control.LogsRequest) -> None:
+        if request.stack:
+            self._require_object(prefix, resolve(self._reader, Stack, request.stack))
+        for target in request.targets:
+            self._target(prefix, target)
+
+    def _exec(self, prefix: str, request: control.ExecRequest) -> None:
+        if not request.HasField("start"):
+            return
+        # A command has all the rights of its task, which an admin may have deployed.
+        for task in filter(states.is_wanted, self._target(prefix, request.start.target)):
+            self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
+
+    # ---- objects -------------------------------------------------------------------------------------
+
+    def _target(self, prefix: str, target: str) -> list[Task]:
+        """Checks the service or task that a target names, and returns its tasks."""
+        service_id, tasks = find_target(self._reader, target)
+        if service_id:
+            self._require_object(prefix, resolve(self._reader, Service, service_id))
+        for task in tasks:
+            self._require_object(prefix, task)
+        return tasks
+
+    def _require_object(self, prefix: str, item: StoreObject) -> None:
+        if not owns(self._reader, prefix, item):
+            raise out_of_scope(prefix, name_of(item))
+
+    def _require_names(self, prefix: str, kind: Kind, names: Iterable[str]) -> None:
+        for name in names:
+            if not owns_name(self._reader, prefix, kind, name):
+                raise out_of_scope(prefix, f"{label_of(kind)} {name}")
+
+    def _definition(self, prefix: str, spec: Any, *, present_name: str | None = None) -> None:
+        """Checks the name and labels that a specification gives to an object."""
+        kind, name = _KINDS.get(type(spec)), spec.annotations.name
+        if kind is None:
+            raise out_of_scope(prefix, "nodes or the cluster")
+        if name != present_name:
+            _require(prefix, f"{label_of(kind)} {name}", name)
+            self._require_names(prefix, kind, [name])
+        _check_labels(prefix, spec.annotations.labels)
+
+    def _references(self, prefix: str, kind: Kind, references: Iterable[str]) -> None:
+        """Checks what a service refers to by id, name or id prefix."""
+        for reference in references:
+            try:
+                item = resolve(self._reader, kind, reference)
+            except NotFound:
+                continue  # the same request defines it, or the handler refuses it
+            self._require_object(prefix, item)
+
+    def _volume_source(self, prefix: str, source: str) -> None:
+        """Checks the volume of a mount. A placeholder can expand to anything, so every possible volume counts."""
+        start, placeholder, _ = source.partition("{{")
+        names = [source]
+        if placeholder:
+            known = (ANONYMOUS_PREFIX, *map(name_of, self._reader.all(Volume)))
+            names += [name for name in known if name.startswith(start)]
+        self._require_names(prefix, Volume, names)
+
+    def _check_networks(self, prefix: str, networks: Collection[NetworkSpec]) -> None:
+        """Refuses networks that affect more than the user's own stacks."""
+        for spec in networks:
+            is_direct = spec.driver in DIRECT_DRIVERS
+            if is_direct or allows_cloud_metadata(spec):
+                risk = f"{spec.driver} reaches the nodes' LAN" if is_direct else f"{CLOUD_METADATA} exposes credentials"
+                raise PermissionDenied(
+                    f"cannot define network {spec.annotations.name}",
+                    f"{risk}, and you are limited to stacks that begin with {prefix!r}",
+                    "ask an admin to create it under that name, and declare it as external",
+                )
+        self._check_subnets(prefix, networks)
+
+    def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
+        """Refuses new subnets that would cut off other stacks from addresses outside the cluster."""
+        existing = _blocked_subnets(each.spec for each in self._reader.all(Network))
+        if not (added := _blocked_subnets(networks) - existing):
+            return
+        is_cluster_range = cluster_range_check(self._reader)
+        for name, text in sorted(added):
+            try:
+                subnet = ipaddress.ip_network(text, strict=False)
+            except ValueError:
+                continue  # validation reports it
+            if not is_cluster_range(subnet):
+                raise PermissionDenied(
+                    f"cannot give network {name} the subnet {text}",
+                    "it is outside the cluster's address pools or overlaps a node's route, so other stacks would lose "
+                    f"access to these addresses, and you are limited to stacks that begin with {prefix!r}",
+                    "leave out the subnet, or ask an admin to deploy it",
+                )
+
+    def _services(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
+        for spec in specs:
+            self._require_names(prefix, Service, (each.service for each in spec.depends_on))
+            self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
+        self._check_ports(prefix, specs)
+
+    def _check_ports(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
+        """Refuses other stacks' ports. In host mode, a waiting task would take one over when its owner restarts."""
+        if not any(spec.endpoint.ports for spec in specs):
+            return
+        foreign, present = PortIndex(), set()
+        for service in self._reader.all(Service):
+            is_own = owns(self._reader, prefix, service)
+            for port in (*service.endpoint.ports, *service.spec.endpoint.ports):
+                if is_own:
+                    present.add((name_of(service), place_of(port)))
+                elif port.published_port:
+                    foreign.add(place_of(port), service.id)
+        for spec in specs:
+            for port in spec.endpoint.ports:
+                if (spec.annotations.name, place_of(port)) not in present and any(foreign.clashes(place_of(port))):
+                    raise PermissionDenied(
+                        f"cannot deploy service {spec.annotations.name}",
+                        f"port {port.published_port} is published by a service outside your stacks",
+                        "publish another port",
+                    )
+
+    def _task(self, prefix: str, spec: TaskSpec, failure: str) -> None:
+        container = spec.container
+        self._references(prefix, Secret, (each.secret_id or each.secret_name for each in container.secrets))
+        self._references(prefix, Config, (each.config_id or each.config_name for each in container.configs))
+        self._references(prefix, Network, (each.target for each in spec.networks))
+        _check_labels(prefix, container.labels)
+        for mount in container.mounts:
+            _check_labels(prefix, mount.volume.labels)
+            if mount.type == MountType.MOUNT_TYPE_VOLUME and mount.source:
+                self._volume_source(prefix, mount.source)
+        for what in _powers(container):
+            raise PermissionDenied(
+                failure,
+                f"it wants {what}, and you are limited to stacks that begin with {prefix!r}",
+                "ask an admin to do it, or leave that out",
+            )
+
+
+def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
+    """Returns the network name and subnet for each chosen subnet that all routers make unreachable."""
+    routed = (each for each in networks if each.driver not in DIRECT_DRIVERS)
+    return {(each.annotations.name, pool.subnet) for each in routed for pool in each.ipam.pools if pool.subnet}
+
+
+def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:
+    """Refuses the label of another stack, which filters, short service names and metrics rely on."""
+    if NAMESPACE_LABEL in labels:
+        _require(prefix, f"stack {labels[NAMESPACE_LABEL]} (label {NAMESPACE_LABEL})", labels[NAMESPACE_LABEL])
+
+
+def _check_volume(prefix: str, spec: VolumeSpec) -> None:
+    """Applies the limit on file systems to volume objects too, because mounts inherit their options."""
+    if spec.driver_options and not (is_local_driver(spec.driver) and spec.driver_options.get("type") == "tmpfs"):
+        raise PermissionDenied(
+            f"cannot define volume {spec.annotations.name}",
+            f"it has driver options, and you are limited to stacks that begin with {prefix!r}",
+            "ask an admin to deploy it, or leave out driver_opts",
+        )
+
+
+def _mount_powers(container: ContainerSpec) -> Iterable[str]:
+    """Yields the mounts that can reach data outside the stack."""
+    if any(mount.type not in _CONFINED_MOUNTS for mount in container.mounts):
+        yield "a bind mount of the node's files"
+    for file_system in filter(None, map(file_system_of, container.mounts)):
+        if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks
+            yield f"a volume of type {file_system.type}"
+    for driver in (mount.volume.driver for mount in container.mounts):
+        if driver.options and not is_local_driver(driver.name):
+            yield f"options for the volume plugin {driver.name}"
+
+
+def _powers(container: ContainerSpec) -> Iterable[str]:
+    """What would let a service touch more than its own stack."""
+    yield from _mount_powers(container)
+    if container.cap_add:
+        yield "additional capabilities"
+    if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
+        yield "a privileged hook"
+    if container.oom_score_adj < 0:
+        yield "a negative oom_score_adj"
+    if container.devices or container.device_cgroup_rules:
+        yield "devices of the node"
+    for field, value in container.privileges.ListFields():
+        # A setuid program gains nothing that `user: root` would not give.
+        if value and field.name != "allow_new_privileges" and (field.name, value) != ("apparmor", APPARMOR_PROFILE):
+            yield f"the privilege {field.name}"
+    for field, value in container.namespaces.ListFields():
+        if value not in ("private", "none"):
+            yield f"the {field.name} namespace of the node or of another task"
+
+
+def _require(prefix: str, what: str, name: str) -> None:
+    if not prefix_covers(prefix, name):
+        raise out_of_scope(prefix, what)

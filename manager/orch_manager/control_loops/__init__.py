@@ -1,0 +1,1 @@
+"""The control loops of the leader: orchestrator, allocator, scheduler and cleanup."""

@@ -1,0 +1,365 @@
+"""The allocator's control loop: subnets for networks, addresses and ports for services, addresses for tasks.
+
+A task that has them goes from NEW to PENDING.
+
+What cannot be had stands as a sentence in the task's message and is tried again when something was given back.
+"""
+# ruff: noqa: ARG002 - every loop has the same methods
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.allocator.addresses import NetworkBook, NoAddress, check_subnet
+from orch_manager.control_loops.allocator.planning import (
+    additional_pool,
+    automatic_subnet,
+    host_addresses,
+    pool_asked,
+    taken_subnets,
+    wanted_versions,
+)
+from orch_manager.control_loops.allocator.ports import PortBook
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import Reader
+from orch_manager.store.workspace import Workspace
+from orch_model.network import features
+from orch_model.network.routes import Subnet
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
+from orch_proto.types_pb2 import EndpointMode, IpamPool, NetworkAttachment, NetworkAttachmentConfig, VirtualIp
+
+
+class Allocator:
+    """See the module. A `ControlLoop`."""
+
+    def __init__(self) -> None:
+        self._books: dict[str, NetworkBook] = {}
+        self._ports = PortBook()
+        self._networks: set[str] = set()
+        self._services: set[str] = set()
+        self._tasks: dict[str, None] = {}
+        #: Networks, services and tasks that found nothing, until something is given back.
+        self._starved_networks: set[str] = set()
+        self._starved_services: set[str] = set()
+        self._stuck: dict[str, None] = {}
+        #: Why a service has no virtual address yet, by service id.
+        self._vip_failures: dict[str, str] = {}
+        #: Full networks that cannot grow, until a network or a route goes away.
+        self._cannot_grow: set[str] = set()
+        self._data_path_port = 0
+
+    # ---- the loop's shape --------------------------------------------------------------------------
+
+    def reset(self, reader: Reader) -> None:
+        """Rebuilds the books from what the store says was given out."""
+        self.__init__()  # type: ignore[misc]  # starting over is what reset means
+        for cluster in reader.all(Cluster):
+            self.observe(Cluster, cluster.id, None, cluster)
+        for network in reader.all(Network):
+            self.observe(Network, network.id, None, network)
+        for service in reader.all(Service):
+            self.observe(Service, service.id, None, service)
+        for task in sorted(reader.all(Task), key=lambda each: each.meta.created_at_unix_ms):
+            self.observe(Task, task.id, None, task)
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Keeps the books, and notes what asks for something."""
+        if isinstance(new, Task) or isinstance(old, Task):
+            self._observe_task(object_id, new if isinstance(new, Task) else None)
+        elif isinstance(new, Service) or isinstance(old, Service):
+            self._observe_service(object_id, old, new)
+        elif isinstance(new, Network) or isinstance(old, Network):
+            self._observe_network(object_id, new if isinstance(new, Network) else None)
+        elif isinstance(old, Node):
+            if not isinstance(new, Node) or old.description.routes != new.description.routes:
+                self._retry_subnets()
+        elif isinstance(new, Cluster) and new.spec.network.data_path_port != self._data_path_port:
+            self._data_path_port = new.spec.network.data_path_port
+            self._networks.update(self._books)
+
+    def has_work(self) -> bool:
+        """True when something waits to be given out."""
+        return bool(self._networks or self._services or self._tasks)
+
+    def step(self, workspace: Workspace) -> int | None:
+        """Networks first, then services, then tasks: each needs the one before."""
+        for network_id in sorted(self._networks):
+            if not workspace.may_touch(Network, network_id):
+                return None
+            self._networks.discard(network_id)
+            self._allocate_network(workspace, network_id)
+        for service_id in sorted(self._services):
+            service = workspace.get(Service, service_id)
+            if service is not None and not self._grow_full_networks(workspace, service.spec.task.networks):
+                return None
+            if not workspace.may_touch(Service, service_id):
+                return None
+            self._services.discard(service_id)
+            self._allocate_service(workspace, service_id)
+        for task_id in list(self._tasks):
+            task = workspace.get(Task, task_id)
+            if task is not None and not self._grow_full_networks(workspace, task.spec.networks):
+                return None
+            if not workspace.may_touch(Task, task_id):
+                return None
+            del self._tasks[task_id]
+            self._allocate_task(workspace, task_id)
+        return None
+
+    # ---- what changed ------------------------------------------------------------------------------
+
+    def _observe_network(self, network_id: str, network: Network | None) -> None:
+        if network is None:
+            self._books.pop(network_id, None)
+            self._networks.discard(network_id)
+            self._starved_networks.discard(network_id)
+            self._retry_subnets()
+        elif not network.ipam.pools:
+            self._networks.add(network_id)
+        elif network_id not in self._books:
+            self._books[network_id] = NetworkBook(network.ipam.pools)
+            self._retry_stuck()
+        elif self._books[network_id].extend(network.ipam.pools):
+            self._retry_stuck()
+
+    def _retry_subnets(self) -> None:
+        """Retries everything that needs a subnet, because one may have become free."""
+        self._networks |= self._starved_networks
+        self._starved_networks.clear()
+        self._cannot_grow.clear()
+        self._retry_stuck()
+
+    def _observe_service(self, service_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        if not isinstance(new, Service):
+            self._ports.release(service_id)
+            for book in self._books.values():
+                book.release(f"service {service_id}")
+            self._services.discard(service_id)
+            self._starved_services.discard(service_id)
+            self._vip_failures.pop(service_id, None)
+            self._retry_stuck()
+            return
+        self._ports.hold(service_id, new.endpoint.ports)
+        for vip in new.endpoint.virtual_ips:
+            if vip.network_id in self._books:
+                self._books[vip.network_id].claim(f"service {service_id}", vip.address)
+        if not isinstance(old, Service) or old.spec != new.spec or old.spec_version != new.spec_version:
+            self._services.add(service_id)
+
+    def _observe_task(self, task_id: str, task: Task | None) -> None:
+        if task is None or states.has_ended(task):
+            self._tasks.pop(task_id, None)
+            self._stuck.pop(task_id, None)
+            for book in self._books.values():
+                book.release(f"task {task_id}")
+            self._retry_stuck()
+            return
+        for attachment in task.networks:
+            if attachment.network_id in self._books:
+                for address in attachment.addresses:
+                    self._books[attachment.network_id].claim(f"task {task_id}", address)
+        if task.status.state == states.NEW and states.is_wanted(task):
+            if task_id not in self._stuck:
+                self._tasks[task_id] = None
+        else:
+            self._tasks.pop(task_id, None)
+            self._stuck.pop(task_id, None)
+
+    def _retry_stuck(self) -> None:
+        """Something came free or came to be: those that found nothing may ask again."""
+        self._services |= self._starved_services
+        self._starved_services.clear()
+        if self._stuck:
+            self._tasks.update(self._stuck)
+            self._stuck.clear()
+
+    # ---- networks ----------------------------------------------------------------------------------
+
+    def _allocate_network(self, workspace: Workspace, network_id: str) -> None:
+        network = workspace.get(Network, network_id)
+        if network is None:
+            return
+        if network.ipam.pools:
+            if network.data_path_port != self._data_path_port:
+                moved = workspace.edit(network)
+                moved.data_path_port = self._data_path_port
+                workspace.put(moved)
+            return
+        used = [
+            (other.spec.annotations.name, ipaddress.ip_network(pool.subnet))
+            for other in workspace.all(Network)
+            if other.id != network_id
+            for pool in other.ipam.pools
+        ]
+        edited = workspace.edit(network)
+        try:
+            pools = [self._choose_pool(workspace, network, used, each) for each in wanted_versions(network.spec)]
+        except NoAddress:
+            # The tasks on it say what they wait for.
+            self._starved_networks.add(network_id)
+            return
+        edited.ipam.driver = network.spec.ipam.driver or "default"
+        edited.ipam.pools.extend(pools)
+        edited.data_path_port = self._data_path_port
+        taken = {other.vni for other in workspace.all(Network)}
+        edited.vni = next(vni for vni in range(defaults.VNI_FIRST, defaults.VNI_DOCTOR) if vni not in taken)
+        workspace.put(edited)
+
+    def _grow_full_networks(self, workspace: Workspace, attachments: Iterable[NetworkAttachmentConfig]) -> bool:
+        """Adds a subnet to each of these networks that is full. Returns False if that needs another transaction."""
+        for attachment in attachments:
+            book, network = self._books.get(attachment.target), workspace.get(Network, attachment.target)
+            if book is None or network is None or not book.is_full or network.id in self._cannot_grow:
+                continue
+            if not workspace.may_touch(Network, network.id):
+                return False
+            pool = additional_pool(workspace, network)
+            if pool is None:
+                self._cannot_grow.add(network.id)
+                continue
+            grown = workspace.edit(network)
+            grown.ipam.pools.append(pool)
+            workspace.put(grown)
+        return True
+
+    @staticmethod
+    def _choose_pool(workspace: Workspace, network: Network, used: list[tuple[str, Subnet]], version: int) -> IpamPool:
+        pool = IpamPool()
+        pool.CopyFrom(pool_asked(network.spec, version))
+        if pool.subnet:
+            subnet = check_subnet(pool.subnet, used)
+        else:
+            subnet = automatic_subnet(workspace, version, taken_subnets(workspace))
+            pool.subnet = str(subnet)
+        if not pool.gateway:
+            pool.gateway = str(subnet.network_address + 1)
+        return pool
+
+    # ---- services ----------------------------------------------------------------------------------
+
+    def _allocate_service(self, workspace: Workspace, service_id: str) -> None:
+        self._vip_failures.pop(service_id, None)
+        service = workspace.get(Service, service_id)
+        if service is None or service.pending_delete:
+            return
+        edited = workspace.edit(service)
+        endpoint = edited.endpoint
+        present = list(endpoint.ports)
+        ports, why = self._ports.allocate(service_id, service.spec.endpoint.ports, present)
+        if why:
+            # Ports are checked at apply; two racing deploys can still meet here. Tasks stay NEW and say so.
+            self._starved_services.add(service_id)
+            return
+        del endpoint.ports[:]
+        endpoint.ports.extend(ports)
+        endpoint.spec.CopyFrom(service.spec.endpoint)
+        if why := self._allocate_virtual_ips(workspace, edited):
+            self._vip_failures[service_id] = why
+            self._starved_services.add(service_id)
+            return
+        if edited.endpoint != service.endpoint:
+            workspace.put(edited)
+            self._services.discard(service_id)
+        self._retry_stuck()
+
+    def _allocate_virtual_ips(self, workspace: Workspace, service: Service) -> str:
+        """Fills in the addresses on each network of a service in VIP mode. Returns why that failed, or ""."""
+        endpoint = service.endpoint
+        wanted: dict[str, str] = {}
+        if service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR:
+            for target in service.spec.task.networks:
+                network = workspace.get(Network, target.target)
+                if network is not None and network.spec.driver not in features.DIRECT_DRIVERS:
+                    wanted[network.id] = network.spec.annotations.name
+        owner = f"service {service.id}"
+        fresh: list[VirtualIp] = []
+        for network_id, name in wanted.items():
+            if network_id not in self._books:
+                return _no_subnet(name)
+            try:
+                addresses = self._books[network_id].allocate(owner)
+            except NoAddress as error:
+                return f"{error} (network {name})"
+            fresh += (VirtualIp(network_id=network_id, address=address) for address in addresses)
+        # Release last: after a failure, the stored service still uses its old addresses.
+        for network_id in self._books.keys() - wanted.keys():
+            self._books[network_id].release(owner)
+        del endpoint.virtual_ips[:]
+        endpoint.virtual_ips.extend(fresh)
+        return ""
+
+    # ---- tasks -------------------------------------------------------------------------------------
+
+    def _allocate_task(self, workspace: Workspace, task_id: str) -> None:
+        task = workspace.get(Task, task_id)
+        if task is None or task.status.state != states.NEW or not states.is_wanted(task):
+            return
+        edited = workspace.edit(task)
+        service = workspace.get(Service, task.service_id)
+        why = self._attach(workspace, edited, service)
+        if why:
+            self._stuck[task_id] = None
+            for book in self._books.values():
+                book.release(f"task {task_id}")
+            if task.status.message != why:
+                waiting = workspace.edit(task)
+                states.set_status(waiting, states.NEW, why, now_ms=workspace.now_ms, term=workspace.term)
+                workspace.put(waiting)
+            return
+        states.set_status(edited, states.PENDING, "waits for a node", now_ms=workspace.now_ms, term=workspace.term)
+        workspace.put(edited)
+
+    def _attach(self, workspace: Workspace, task: Task, service: Service | None) -> str:
+        """Gives a task its addresses and its copy of the service's endpoint; why not, when something is missing."""
+        if service is not None:
+            wanted, given = service.spec.endpoint.ports, service.endpoint.ports
+            if len(wanted) != len(given):
+                owner_id = next((owner for port in wanted if (owner := self._ports.owner_of(port, service.id))), "")
+                holder = workspace.get(Service, owner_id)
+                return (
+                    f"waits for its published port, which service {holder.spec.annotations.name} has"
+                    if holder is not None
+                    else self._vip_failures.get(service.id, "waits for its published ports")
+                )
+            task.endpoint.CopyFrom(service.endpoint)
+        del task.networks[:]
+        for wish in task.spec.networks:
+            network = workspace.get(Network, wish.target)
+            if network is None:
+                return f"waits for network {wish.target}, which is not there"
+            attachment = NetworkAttachment(network_id=network.id, interface_name=wish.interface_name)
+            attachment.aliases.extend(wish.aliases)
+            attachment.driver_options.update(wish.driver_options)
+            attachment.needs.extend(features.needs_of(network.spec))
+            book = self._books.get(network.id)
+            if book is None:
+                return _no_subnet(network.spec.annotations.name)
+            if network.spec.driver in features.DIRECT_DRIVERS:
+                book.reserve(host_addresses(workspace))
+            why = _take_addresses(book, task.id, wish, attachment)
+            if why:
+                return f"{why} (network {network.spec.annotations.name})"
+            task.networks.append(attachment)
+        return ""
+
+
+def _no_subnet(network_name: str) -> str:
+    return f"waits for a subnet of network {network_name}: no address pool has one left"
+
+
+def _take_addresses(
+    book: NetworkBook, task_id: str, wish: NetworkAttachmentConfig, attachment: NetworkAttachment
+) -> str:
+    """An address of each family that the network has; why not, when one cannot be had."""
+    owner = f"task {task_id}"
+    for wanted in filter(None, (wish.ipv4_address, wish.ipv6_address)):
+        if not book.claim(owner, wanted):
+            return f"waits for address {wanted}, which is in use or not in {book}"
+    try:
+        attachment.addresses.extend(map(book.with_prefix, book.allocate(owner)))
+    except NoAddress as error:
+        return str(error)
+    return ""

@@ -1,0 +1,299 @@
+"""Whether networks and fixed addresses can be had, before anything is written: the allocator's rules, asked ahead.
+
+Two racing deploys may still meet in the allocator; tasks then wait and say for what.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from orch_manager.control_loops.allocator.addresses import Address, NoAddress, check_subnet, choose_subnet
+from orch_manager.store.tables import Reader
+from orch_model.modes import concurrent_tasks
+from orch_model.network import features
+from orch_model.network.published_ports import names_interface
+from orch_model.network.routes import Subnet, nodes_by_route
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
+from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
+
+IPV4: Final = 4
+IPV6: Final = 6
+_NOT_PASSED_ON: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCOL_SCTP)
+"""What nodes do not take by one address family for a network of the other; connections of TCP they do."""
+
+
+def host_addresses(reader: Reader) -> list[str]:
+    """Addresses of the nodes: a subnet over them would cut the nodes off."""
+    found = set()
+    for node in reader.all(Node):
+        for text in (node.status.address, node.description.data_path_address):
+            try:
+                found.add(str(ipaddress.ip_address(text)))
+            except ValueError:
+                continue
+    return sorted(found)
+
+
+def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
+    """The blocks that subnets of IPv4 or IPv6 are cut from, and their prefix length."""
+    pools = [text for text in cluster.spec.network.address_pools if ipaddress.ip_network(text).version == version]
+    if version == IPV6:
+        return pools or [unique_local_pool(cluster.id)], defaults.SUBNET_PREFIX_LENGTH_IPV6
+    return (
+        pools or [defaults.ADDRESS_POOL],
+        cluster.spec.network.subnet_prefix_length or defaults.SUBNET_PREFIX_LENGTH,
+    )
+
+
+def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
+    """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
+
+    If routes cover all pools, the routes of workers are ignored; of the default pools, only in the last one. Otherwise
+    one compromised worker could prevent all new networks.
+
+    Args:
+        reader: the store.
+        version: 4 or 6.
+        used: the subnets of all networks.
+        preferred_length: a prefix length to try first. Longer ones follow, up to the cluster's usual length.
+
+    Raises:
+        NoAddress: no subnet is free. The message names a route that is in the way, if there is one.
+    """
+    pools, length = pools_of(next(iter(reader.all(Cluster)), Cluster()), version)
+    if has_fallback := pools == [defaults.ADDRESS_POOL]:
+        pools += defaults.FALLBACK_ADDRESS_POOLS.split(", ")
+    routes, hosts = nodes_by_route(reader.all(Node)), host_addresses(reader)
+    for candidate in range(min(preferred_length or length, length), length + 1):
+        with suppress(NoAddress):
+            return choose_subnet(pools, candidate, [*used, *routes], hosts)
+    trusted = nodes_by_route(node for node in reader.all(Node) if node.role == NODE_ROLE_MANAGER)
+    with suppress(NoAddress):
+        return choose_subnet(pools[-1:] if has_fallback else pools, length, [*used, *trusted], hosts)
+    blocked = choose_subnet(pools, length, used, hosts)
+    route = next(route for route in routes if route.overlaps(blocked))
+    raise NoAddress(
+        f"every free subnet in {', '.join(pools)} overlaps a route, such as {route} on node {routes[route][0]}",
+        "name a subnet for the network: ipam.config in a stack file, or orch network create --subnet",
+    )
+
+
+def cluster_range_check(reader: Reader) -> Callable[[Subnet], bool]:
+    """Returns a test for whether a subnet lies in one of the cluster's address pools and overlaps no node's route."""
+    cluster, routes = next(iter(reader.all(Cluster)), Cluster()), nodes_by_route(reader.all(Node))
+    pools = [ipaddress.ip_network(text) for version in (IPV4, IPV6) for text in pools_of(cluster, version)[0]]
+
+    def check(subnet: Subnet) -> bool:
+        is_in_pool = any(subnet[0] in pool and subnet[-1] in pool for pool in pools)
+        return is_in_pool and not any(route.overlaps(subnet) for route in routes)
+
+    return check
+
+
+def taken_subnets(reader: Reader) -> list[Subnet]:
+    """Returns the subnets that networks have, or have asked for and not yet received."""
+    pools = (pool for network in reader.all(Network) for pool in network.ipam.pools or network.spec.ipam.pools)
+    return [ipaddress.ip_network(pool.subnet, strict=False) for pool in pools if pool.subnet]
+
+
+def additional_pool(reader: Reader, network: Network) -> IpamPool | None:
+    """Returns another IPv4 subnet for a full network, if possible twice as large as its largest one.
+
+    The pool has no gateway, because the network keeps its first one. The result is None if the user chose the
+    network's subnet, or if no subnet is free.
+    """
+    if pool_asked(network.spec, IPV4).subnet:
+        return None
+    subnets = (ipaddress.ip_network(pool.subnet) for pool in network.ipam.pools)
+    shortest = min(subnet.prefixlen for subnet in subnets if subnet.version == IPV4)
+    try:
+        return IpamPool(subnet=str(automatic_subnet(reader, IPV4, taken_subnets(reader), shortest - 1)))
+    except NoAddress:
+        return None
+
+
+def unique_local_pool(cluster_id: str) -> str:
+    """A cluster's own /48 of unique local addresses (RFC 4193), whose 40 random bits follow from its id."""
+    digest = hashlib.sha256(f"orch {cluster_id}".encode()).digest()
+    return str(ipaddress.IPv6Network((b"\xfd" + digest[:5] + bytes(10), 48)))
+
+
+def wanted_versions(spec: NetworkSpec) -> list[int]:
+    """The address families of a network."""
+    return [version for version, wanted in ((IPV4, not spec.disable_ipv4), (IPV6, spec.enable_ipv6)) if wanted]
+
+
+def pool_asked(spec: NetworkSpec, version: int) -> IpamPool:
+    """What a network's specification says of one family; an empty pool if it leaves that to the cluster."""
+    asked = (pool for pool in spec.ipam.pools if pool.subnet and ipaddress.ip_network(pool.subnet).version == version)
+    return next(asked, IpamPool())
+
+
+class SubnetPlan:
+    """The subnets that are taken, and those that a plan would take beside them.
+
+    Args:
+        reader: the store.
+    """
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._used: list[tuple[str, Subnet]] = []
+        for network in reader.all(Network):
+            stack = reader.get(Stack, network.stack_id)
+            if network.pending_delete or (stack is not None and stack.pending_delete):
+                continue  # what it has comes free in a moment, and who needs it waits for that
+            pools = network.ipam.pools or network.spec.ipam.pools
+            name = network.spec.annotations.name
+            self._used += [(name, ipaddress.ip_network(pool.subnet, strict=False)) for pool in pools if pool.subnet]
+
+    def take(self, spec: NetworkSpec) -> None:
+        """Takes a new network's subnets, one per family: the one that it names, or the next of the pools.
+
+        Raises:
+            NoAddress: it overlaps another, would cover a node's address, or the pools are exhausted.
+        """
+        check_holders(self._reader, [spec], f"network {spec.annotations.name}")
+        for version in wanted_versions(spec):
+            self._used.append((spec.annotations.name, self._choose(spec, version)))
+
+    def _choose(self, spec: NetworkSpec, version: int) -> Subnet:
+        hosts = host_addresses(self._reader)
+        asked = pool_asked(spec, version).subnet
+        if asked:
+            subnet = check_subnet(asked, self._used)
+            if spec.driver in features.DIRECT_DRIVERS:
+                hosts = []  # the subnet is the nodes' own, and what they have of it is not given out
+            covered = next((host for host in hosts if ipaddress.ip_address(host) in subnet), None)
+            if covered is not None:
+                raise NoAddress(f"subnet {asked} covers {covered}, the address of a node, which would be cut off")
+            return subnet
+        return automatic_subnet(self._reader, version, [subnet for _, subnet in self._used])
+
+
+def check_holders(reader: Reader, networks: Sequence[NetworkSpec], what: str) -> None:
+    """Refuses networks that no single node can hold.
+
+    Raises:
+        NoAddress: with the reason of each kind of node.
+    """
+    needs = tuple(dict.fromkeys(need for network in networks for need in features.needs_of(network)))
+    nodes = reader.all(Node)
+    if not needs or not nodes:
+        return
+    lacking = [features.first_missing(needs, node.description.features) for node in nodes]
+    if all(lacking):
+        reasons = "; ".join(
+            f"{why} on {count} node{'s' if count > 1 else ''}" for why, count in Counter(lacking).items()
+        )
+        todo = "orch node inspect NODE tells what a node has; nothing was changed"
+        raise NoAddress(f"no node can hold {what} ({reasons})", todo)
+
+
+def check_attachments(
+    reader: Reader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
+) -> None:
+    """Checks all that a service asks of its networks. For arguments see `check_fixed_addresses`.
+
+    Raises:
+        NoAddress: an address cannot be had, no node can hold the networks, or none of them can publish its ports.
+    """
+    check_fixed_addresses(reader, spec, networks, service_id)
+    specs = [_network(reader, each.target, networks) for each in spec.task.networks]
+    check_holders(reader, specs, "its networks")
+    direct = [each for each in specs if each.driver in features.DIRECT_DRIVERS]
+    if spec.endpoint.ports and direct and len(direct) == len(specs):
+        name = direct[0].annotations.name
+        raise NoAddress(
+            f"its ports cannot be published through network {name}, on which tasks answer at addresses of their own: "
+            "remove the ports, or add an overlay network"
+        )
+    outward = next((each for each in specs if not each.internal and each not in direct), None)
+    if outward is not None:
+        _check_published(spec.endpoint.ports, outward)
+
+
+def _network(reader: Reader, network_id: str, planned: Mapping[str, NetworkSpec]) -> NetworkSpec:
+    stored = reader.get(Network, network_id)
+    return planned.get(network_id) or (stored.spec if stored is not None else NetworkSpec())
+
+
+def check_fixed_addresses(
+    reader: Reader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
+) -> None:
+    """Checks the fixed addresses of a service: one task each, inside the subnet, and nobody else's.
+
+    Args:
+        reader: the store.
+        spec: with ids of networks as targets.
+        networks: those that a plan would make, by id.
+        service_id: the service itself, if it is there already.
+
+    Raises:
+        NoAddress: an address cannot be had.
+    """
+    for attachment in spec.task.networks:
+        network = _network(reader, attachment.target, networks)
+        for text in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+            address = ipaddress.ip_address(text)
+            _check_in_network(address, network)
+            if network.driver in features.DIRECT_DRIVERS and text in host_addresses(reader):
+                raise NoAddress(f"address {address} is a node's own on network {network.annotations.name}")
+            if spec.mode.WhichOneof("mode") in ("global", "global_job"):
+                raise NoAddress(f"address {address} is for one task, and a global service has one on every node")
+            if concurrent_tasks(spec) > 1:
+                raise NoAddress(f"address {address} is for one task, and {concurrent_tasks(spec)} replicas are wanted")
+            _check_free(reader, text, attachment.target, service_id)
+
+
+def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
+    for port in ports:
+        if port.protocol not in _NOT_PASSED_ON or not port.host_ip or names_interface(port.host_ip):
+            continue
+        version = ipaddress.ip_address(port.host_ip).version
+        if version not in wanted_versions(network):
+            raise NoAddress(
+                f"port {port.target_port} cannot be published at {port.host_ip}: it leads through network "
+                f"{network.annotations.name}, which has no IPv{version}"
+            )
+
+
+def _check_in_network(address: Address, network: NetworkSpec) -> None:
+    name = network.annotations.name
+    pool = pool_asked(network, address.version)
+    if not pool.subnet:
+        raise NoAddress(
+            f"address {address} needs a subnet of its own on network {name}: name one of IPv{address.version}, "
+            "or remove it"
+        )
+    subnet = ipaddress.ip_network(pool.subnet, strict=False)
+    gateway = pool.gateway or str(subnet.network_address + 1)
+    if address not in subnet:
+        raise NoAddress(f"address {address} is not in {subnet} of network {name}")
+    own = (subnet.network_address, subnet.broadcast_address, ipaddress.ip_address(gateway))
+    if address in own:
+        raise NoAddress(f"address {address} is the network's own on {name}: it is its gateway, first or last one")
+
+
+def _check_free(reader: Reader, address: str, network_id: str, service_id: str) -> None:
+    for other in reader.all(Service):
+        if other.id == service_id:
+            continue
+        name = other.spec.annotations.name
+        if any(
+            vip.network_id == network_id and vip.address.partition("/")[0] == address
+            for vip in other.endpoint.virtual_ips
+        ):
+            raise NoAddress(f"address {address} is the virtual address of service {name}")
+        if any(
+            each.target == network_id and address in (each.ipv4_address, each.ipv6_address)
+            for each in other.spec.task.networks
+        ):
+            raise NoAddress(f"address {address} is the fixed address of service {name}")

@@ -1,0 +1,88 @@
+"""Published ports: one service a port, cluster-wide in ingress mode. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+
+from orch_model.network.published_ports import ClusterPorts, place_of
+from orch_proto import defaults
+from orch_proto.types_pb2 import PortConfig, PortProtocol
+
+
+def protocol_name(protocol: PortProtocol.ValueType) -> str:
+    """A protocol as people write it: tcp."""
+    return PortProtocol.Name(protocol).removeprefix("PORT_PROTOCOL_").lower() if protocol else "tcp"
+
+
+class PortBook:
+    """Which service has which port."""
+
+    def __init__(self) -> None:
+        self._held: dict[str, list[PortConfig]] = {}
+        self._ports = ClusterPorts()
+
+    def owner_of(self, port: PortConfig, besides: str = "") -> str:
+        """Id of the service that has a port which excludes this one; empty when it is free."""
+        return self._ports.owner_of(port, besides)
+
+    def hold(self, service_id: str, ports: Sequence[PortConfig]) -> None:
+        """Notes what the store says a service has, instead of what it had."""
+        self.release(service_id)
+        self._held[service_id] = list(ports)
+        self._ports.add(ports, service_id)
+
+    def release(self, service_id: str) -> None:
+        """Takes back a service's ports."""
+        self._ports.discard(self._held.pop(service_id, ()), service_id)
+
+    def allocate(
+        self, service_id: str, wanted: Sequence[PortConfig], present: Sequence[PortConfig]
+    ) -> tuple[list[PortConfig], str]:
+        """The ports of a service with every published port filled in, and why one cannot be had (empty: all can).
+
+        Args:
+            service_id: whose.
+            wanted: from its specification; published port 0 asks for a dynamic one.
+            present: what it has now; dynamic ones are kept.
+        """
+        named = {place_of(port)[1:] for port in wanted if port.published_port}
+        kept: dict[tuple[int, int, int, str], list[int]] = {}
+        for port in present:
+            if place_of(port)[1:] not in named:
+                kept.setdefault(_kind(port), []).append(port.published_port)
+        # A new dynamic port must not take the number that a later one keeps.
+        kinds = {_kind(port) for port in wanted if not port.published_port}
+        reserved = named | {place_of(port)[1:] for port in present if _kind(port) in kinds}
+        protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in wanted}
+        free: dict[int, Iterator[int]] = {each: self._free_numbers(each, service_id, reserved) for each in protocols}
+        result: list[PortConfig] = []
+        for spec in wanted:
+            port = PortConfig()
+            port.CopyFrom(spec)
+            if not port.published_port:
+                before = kept.get(_kind(port))
+                port.published_port = before.pop(0) if before else next(free[place_of(port)[1]], 0)
+                if not port.published_port:
+                    return [], (
+                        f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and {defaults.DYNAMIC_PORT_LAST}: "
+                        "name a published port"
+                    )
+            elif owner := self.owner_of(port, service_id):
+                return [], f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
+            result.append(port)
+        self.hold(service_id, result)
+        return result, ""
+
+    def _free_numbers(
+        self, protocol: PortProtocol.ValueType, service_id: str, reserved: Container[tuple[int, int]]
+    ) -> Iterator[int]:
+        """Yields the dynamic ports that no other service has in any mode."""
+        for number in range(defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST + 1):
+            candidate = PortConfig(protocol=protocol, published_port=number)
+            if (protocol, number) not in reserved and not self.owner_of(candidate, service_id):
+                yield number
+
+
+def _kind(port: PortConfig) -> tuple[int, int, int, str]:
+    """What tells ports apart that leave their number to the cluster."""
+    return port.target_port, port.protocol, port.mode, port.host_ip

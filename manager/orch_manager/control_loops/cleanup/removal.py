@@ -1,0 +1,156 @@
+"""Removal: a service goes after its last task, a stack's other objects after its services, its name last of all."""
+# ruff: noqa: ARG002 - every loop has the same methods
+
+from __future__ import annotations
+
+from typing import Any
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
+from orch_manager.labels import PRUNED_LABEL, SUPERSEDED_LABEL
+from orch_manager.references import referenced_ids
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import Reader
+from orch_manager.store.workspace import Workspace
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+
+
+class Removal:
+    """A `ControlLoop`."""
+
+    def __init__(self) -> None:
+        self._dirty = False
+        #: True while a replaced or pruned secret or config waits for its last user to go.
+        self._superseded = False
+        #: True while a network that is to go waits for the last task in it.
+        self._emptying = False
+
+    def reset(self, reader: Reader) -> None:
+        """There may be something half removed."""
+        self._dirty = True
+        self._superseded = True
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Wakes when something goes, or is to go."""
+        if isinstance(new, (Service, Stack, Network)):
+            self._dirty = self._dirty or new.pending_delete
+        elif new is None and kind in (Task, Service):
+            self._dirty = True
+        elif isinstance(new, (Secret, Config)) and _is_obsolete(new):
+            self._superseded = self._dirty = True
+        waits = self._superseded or self._emptying
+        if waits and (isinstance(new, Service) or (isinstance(new, Task) and states.has_ended(new))):
+            self._dirty = True
+
+    def has_work(self) -> bool:
+        """True when something may be ready to go."""
+        return self._dirty
+
+    def step(self, workspace: Workspace) -> int | None:
+        """Deletes what nothing depends on any more."""
+        if not self._dirty:
+            return None
+        self._dirty = False
+        for service in workspace.all(Service):
+            if service.pending_delete and not workspace.find(Task, service_id=service.id):
+                if not workspace.may_touch(Service, service.id):
+                    self._dirty = True
+                    return None
+                workspace.delete(Service, service.id)
+        self._drop_superseded(workspace)
+        self._drop_networks(workspace)
+        for stack in workspace.all(Stack):
+            if not stack.pending_delete:
+                continue
+            if services := workspace.find(Service, stack_id=stack.id):
+                self._mark_services(workspace, services)
+            else:
+                self._remove_rest(workspace, stack)
+        return None
+
+    def _mark_services(self, workspace: Workspace, services: list[Service]) -> None:
+        """Marks the services of a removed stack that did not fit into the transaction that began the removal."""
+        for service in services:
+            if service.pending_delete:
+                continue
+            if not workspace.may_touch(Service, service.id):
+                self._dirty = True
+                return
+            edited = workspace.edit(service)
+            edited.pending_delete = True
+            workspace.put(edited)
+
+    def _drop_networks(self, workspace: Workspace) -> None:
+        """Deletes the networks that are to go and that no service names, and no task from before an update is in."""
+        parting = [network for network in workspace.all(Network) if network.pending_delete]
+        self._emptying = False
+        if not parting:
+            return
+        users = _ids_in_use(workspace)
+        for network in parting:
+            if network.id in users:
+                self._emptying = True
+            elif workspace.may_touch(Network, network.id):
+                workspace.delete(Network, network.id)
+            else:
+                self._dirty = True
+
+    def _drop_superseded(self, workspace: Workspace) -> None:
+        """Deletes unused replaced and pruned secrets and configs. Replaced ones stay for a manual rollback."""
+        left = False
+        for kind in (Secret, Config):
+            items: list[Any] = workspace.all(kind)
+            old = [item for item in items if _is_obsolete(item)]
+            if not old:
+                continue
+            users = _ids_in_use(workspace)
+            previous = set().union(*(referenced_ids(each.previous_spec.task) for each in workspace.all(Service)))
+            for item in old:
+                for_rollback = item.id in previous and PRUNED_LABEL not in item.spec.annotations.labels
+                if item.id in users or for_rollback:
+                    left = True
+                elif not workspace.may_touch(kind, item.id):
+                    left = self._dirty = True
+                else:
+                    workspace.delete(kind, item.id)
+        self._superseded = left
+
+    def _remove_rest(self, workspace: Workspace, stack: Stack) -> None:
+        """Networks, secrets and configs of the stack, then the stack. Volumes hold people's data: they stay."""
+        users = _networks_in_use(workspace)
+        kept = False
+        for kind in (Network, Secret, Config):
+            for item in workspace.find(kind, stack_id=stack.id):
+                if not workspace.has_room():
+                    self._dirty = True
+                    return
+                if item.id in users:
+                    kept = True
+                    continue
+                workspace.delete(kind, item.id)
+        for volume in workspace.find(Volume, stack_id=stack.id):
+            if not workspace.has_room():
+                self._dirty = True
+                return
+            freed = workspace.edit(volume)
+            freed.stack_id = ""
+            workspace.put(freed)
+        if not kept:
+            workspace.delete(Stack, stack.id)
+
+
+def _is_obsolete(item: Secret | Config) -> bool:
+    return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
+
+
+def _ids_in_use(workspace: Workspace) -> set[str]:
+    """Ids of the networks, secrets and configs that a task, a service or the rollback of an unfinished update needs."""
+    services = workspace.all(Service)
+    tasks = [task for task in workspace.all(Task) if not states.has_ended(task)]
+    specs = [service.spec.task for service in services] + [task.spec for task in tasks]
+    specs += [service.previous_spec.task for service in services if service.update_status.state in UNFINISHED]
+    return set().union(*map(referenced_ids, specs), *map(states.networks_of, tasks))
+
+
+def _networks_in_use(workspace: Workspace) -> set[str]:
+    return {attachment.target for service in workspace.all(Service) for attachment in service.spec.task.networks}

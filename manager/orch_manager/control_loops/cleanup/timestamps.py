@@ -1,0 +1,132 @@
+"""Keeps stored timestamps on the leader's clock, so that the deadlines derived from them survive clock steps.
+
+- When the leader's clock steps, every timestamp moves by the same amount. Running delays keep their remaining time.
+- Timestamps in the future, left by a leader whose clock was ahead, move to the present and keep their order. Running
+  delays start again.
+
+Certificate lifetimes are absolute and never change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import reduce
+from operator import attrgetter
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import Reader
+from orch_manager.store.workspace import Workspace
+from orch_model.support import logs
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Node, Service, Task
+
+_log = logs.get("manager")
+#: The past events from which deadlines are counted, and by which tasks are ordered.
+_FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
+    Node: ("status.since_unix_ms",),
+    Service: (
+        "meta.created_at_unix_ms",
+        "waits_since_unix_ms",
+        "update_status.started_at_unix_ms",
+        "update_status.completed_at_unix_ms",
+        "job_status.last_execution_unix_ms",
+    ),
+    Task: (
+        "meta.created_at_unix_ms",
+        "running_since_unix_ms",
+        "status.timestamp_unix_ms",
+        "status.container.started_at_unix_ms",
+        "status.container.finished_at_unix_ms",
+    ),
+}
+
+
+class TimestampKeeper:
+    """A `ControlLoop`. It steps first and fills each transaction until it is done, so no loop acts on mixed times."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._offset_ms = 0
+        self._offset_ms = self._step_ms()
+        self._check_future = False
+        #: Objects written since a clock step that is not handled yet, as they were before it.
+        self._before_step: dict[str, StoreObject | None] = {}
+        #: The objects of the current correction, with their uncorrected timestamps.
+        self._originals: list[StoreObject] = []
+        self._done = 0
+        self._correct: Callable[[int], int] = int
+
+    def reset(self, reader: Reader) -> None:  # noqa: ARG002 - every loop has the same methods
+        """Repeats the current correction, whose last writes may be lost, and looks for timestamps in the future."""
+        self._done = 0
+        self._check_future = True
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Notes writes that overlap a clock step."""
+        if kind not in _FIELDS or new is None:
+            return
+        if self._step_ms():
+            self._before_step.setdefault(object_id, old)
+        if new.meta.updated_at_unix_ms > self._clock.unix_ms() + defaults.CLOCK_TOLERANCE_MS:
+            self._check_future = True
+
+    def has_work(self) -> bool:
+        """Returns whether timestamps may need a correction."""
+        return bool(self._originals or self._check_future or self._step_ms())
+
+    def step(self, workspace: Workspace) -> int | None:
+        """Corrects as many objects as fit into the transaction."""
+        if self._done == len(self._originals):
+            self._plan(workspace)
+        while self._done < len(self._originals) and workspace.has_room(1):
+            self._rewrite(workspace, self._originals[self._done])
+            self._done += 1
+        return None
+
+    def _step_ms(self) -> int:
+        """Returns how far the wall clock has stepped since the last correction; 0 within the tolerance."""
+        step_ms = self._clock.unix_ms() - round(self._clock.monotonic_s() * 1000) - self._offset_ms
+        return step_ms if abs(step_ms) > defaults.CLOCK_TOLERANCE_MS else 0
+
+    def _plan(self, workspace: Workspace) -> None:
+        self._originals, self._done = [], 0
+        if step_ms := self._step_ms():
+            _log.warning("clock.stepped", step_ms=step_ms)
+            self._offset_ms += step_ms
+            before = (self._before_step.get(item.id, item) for item in _objects(workspace))
+            self._originals = [item for item in before if item is not None]
+            self._correct = lambda at_ms: at_ms + step_ms
+        elif self._check_future:
+            self._check_future = False
+            now_ms, items = workspace.now_ms, list(_objects(workspace))
+            future = sorted({at for item in items for at in _timestamps(item).values() if at > now_ms}, reverse=True)
+            if future and future[0] > now_ms + defaults.CLOCK_TOLERANCE_MS:
+                _log.warning("clock.behind_stored_state", by_ms=future[0] - now_ms)
+                moved = {at_ms: now_ms - rank for rank, at_ms in enumerate(future, 1)}
+                self._originals = items
+                self._correct = lambda at_ms: moved.get(at_ms, at_ms)
+        self._before_step.clear()
+
+    def _rewrite(self, workspace: Workspace, original: StoreObject) -> None:
+        """Corrects the timestamps that nobody has written since `original`."""
+        current = workspace.get(type(original), original.id)
+        if current is None:
+            return
+        edited = workspace.edit(current)
+        for path, at_ms in _timestamps(original).items() & _timestamps(current).items():
+            *parents, name = path.split(".")
+            setattr(reduce(getattr, parents, edited), name, self._correct(at_ms))
+        if isinstance(edited, Task) and edited.not_before_unix_ms:
+            edited.not_before_unix_ms += edited.meta.created_at_unix_ms - current.meta.created_at_unix_ms
+        if edited != current:
+            workspace.put(edited)
+
+
+def _objects(workspace: Workspace) -> Iterable[StoreObject]:
+    return (*workspace.all(Node), *workspace.all(Service), *workspace.all(Task))
+
+
+def _timestamps(item: StoreObject) -> dict[str, int]:
+    return {path: at_ms for path in _FIELDS[type(item)] if (at_ms := attrgetter(path)(item))}

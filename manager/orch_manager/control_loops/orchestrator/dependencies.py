@@ -1,0 +1,108 @@
+"""Whether the services that a service depends on are far enough for it to begin. Pure.
+
+Compose's conditions (its specification, ``depends_on``), asked when a stack is deployed: before the first tasks are
+made, and before those of a new version. A dependency that fails later holds up nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, TAKEN_BACK
+from orch_model.modes import Slot, is_global, slot_of, wanted_tasks
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
+
+Find = Callable[[str], tuple[Service, Iterable[Task]] | None]
+"""A service by its name, with all of its tasks; None if there is none."""
+
+_IN_WORDS = {
+    DependencyCondition.DEPENDENCY_CONDITION_HEALTHY: "to be healthy",
+    DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY: "to complete",
+}
+
+
+def awaited(service: Service, find: Find) -> str:
+    """What the service has to wait for, for people: "waits for shop_db to be healthy (1 of 3)"; empty: nothing."""
+    for dependency in service.spec.depends_on:
+        found = find(dependency.service)
+        if found is None:
+            continue  # removed since: what is not there is not waited for
+        other, condition = found[0], dependency.condition
+        if other.update_status.state in (*PAUSED, *TAKEN_BACK) and _is_since(other, service):
+            if not dependency.required:
+                continue
+            return f"waits for {dependency.service}, whose update went wrong"
+        tasks = [task for task in _of_this_run(*found) if _is_of(task, other)]
+        wanted = wanted_tasks(other)
+        ready = {slot_of(task) for task in tasks if _was_far_enough(task, condition)}
+        is_there = not wanted or any(_is_far_enough(task, condition) for task in tasks)
+        if wanted is not None and len(ready) >= wanted and is_there and not other.waits_for:
+            continue
+        if not dependency.required and any(states.failed(task) for task in tasks):
+            continue
+        progress = f" ({len(ready)} of {wanted})" if wanted is not None and wanted > 1 else ""
+        return f"waits for {dependency.service} {_IN_WORDS.get(dependency.condition, 'to start')}{progress}"
+    return ""
+
+
+def _is_since(other: Service, service: Service) -> bool:
+    """True when the other's update began with the deploy for which the service waits, or later."""
+    return 0 < service.waits_since_unix_ms <= other.update_status.started_at_unix_ms
+
+
+def _of_this_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
+    """Without what ended before another version ran: a version that is gone back to has its work to do again."""
+    present = list(tasks)
+    others: dict[Slot, int] = {}
+    for task in present:
+        if not _is_of(task, service):
+            slot = slot_of(task)
+            others[slot] = max(others.get(slot, 0), task.meta.created_at_unix_ms)
+    return [
+        task
+        for task in present
+        if not states.has_ended(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
+    ]
+
+
+def _is_of(task: Task, service: Service) -> bool:
+    """Whether a task stands for the service as it is: of its present version, or of one that an ended update left."""
+    if task.spec_version == service.spec_version:
+        return True
+    state = service.update_status.state
+    # A paused update leaves slots as they were, one of a global service nodes that take no new tasks.
+    is_left = state in PAUSED or (is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED)
+    return is_left and states.is_wanted(task)
+
+
+def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
+    """Whether the task has met the condition once: a replica that fails later, again and again, holds up nobody."""
+    if states.completed_job(task):
+        return True
+    if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
+        return task.status.state == states.COMPLETE
+    # A task with a health check is RUNNING when it is healthy, and STARTING before that.
+    was_started = condition == DependencyCondition.DEPENDENCY_CONDITION_STARTED and bool(
+        task.status.container.started_at_unix_ms
+    )
+    return was_started or task.status.state == states.RUNNING or bool(task.running_since_unix_ms)
+
+
+def _is_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
+    """Whether it meets the condition now, or has done its work."""
+    is_up = states.is_wanted(task) and states.STARTING <= task.status.state <= states.RUNNING
+    return _was_far_enough(task, condition) and (is_up or task.status.state == states.COMPLETE)
+
+
+def begin_waiting(service: Service, now_ms: int) -> None:
+    """Has the tasks of the service's present version wait until the orchestrator has looked."""
+    service.waits_since_unix_ms = now_ms
+    service.waits_for = "waits for what it depends on" if service.spec.depends_on else ""
+
+
+def restarts_with(dependencies: Iterable[Dependency], replaced: Iterable[str]) -> bool:
+    """True when a service is to be restarted since one that it depends on gets new tasks (``restart: true``)."""
+    names = set(replaced)
+    return any(dependency.restart and dependency.service in names for dependency in dependencies)

@@ -1,0 +1,113 @@
+"""Decides which tasks a job needs. Pure.
+
+The rules are Swarm's (SwarmKit: manager/orchestrator/jobs):
+
+- A replicated job needs one completed task per slot, with at most ``max_concurrent`` active at a time.
+- A global job needs one completed task on every eligible node, including nodes that become eligible later.
+- A task that fails or loses its node is retried as the restart policy allows.
+- A job has no rolling update. An update stops the current run and starts a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator import slots
+from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
+from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation, Slots
+from orch_manager.store.schema import copy_of
+from orch_model.job_runs import JobSlot, SlotState, current_run, is_active, retry_verdict
+from orch_model.modes import Slot, concurrent_tasks, is_global, slot_of
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+
+
+def with_new_run(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
+    """Returns a copy of a job that runs again from the start, with the given specification."""
+    edited = copy_of(service)
+    if spec != service.spec:
+        edited.previous_spec.CopyFrom(service.spec)
+        edited.previous_spec_version = service.spec_version
+        edited.spec.CopyFrom(spec)
+    edited.spec_version += 1
+    edited.ClearField("global_nodes")
+    begin_waiting(edited, now_ms)
+    return edited
+
+
+def is_under_way(service: Service, tasks: Iterable[Task]) -> bool:
+    """Returns whether a new run would interrupt work: a task has started, or awaits its first attempt."""
+    return bool(service.waits_for) or any(
+        slot.state is SlotState.ACTIVE and (slot.task.status.state >= states.STARTING or not slot.task.restart_count)
+        for slot in current_run(service, tasks).values()
+    )
+
+
+def counted_nodes(situation: Situation) -> set[str]:
+    """Returns the ids of the nodes that a global job counts: eligible ones, and those with a task or a result."""
+    run = current_run(situation.service, situation.tasks)
+    started = {slot.task.node_id for slot in run.values() if slot.state is not SlotState.RETRY}
+    return started.union(slots.nodes_for(situation.service, situation.nodes))
+
+
+def due_slots(situation: Situation, run: Mapping[Slot, JobSlot]) -> list[Slot]:
+    """Returns the slots that need a first or another attempt, in the order in which they start."""
+    service = situation.service
+    wanted: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
+    if is_global(service):
+        wanted = slots.nodes_for(service, situation.nodes)
+    return [slot for slot in wanted if slot not in run or run[slot].state is SlotState.RETRY]
+
+
+def decide(situation: Situation) -> Decisions:
+    """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
+    service, decisions = situation.service, Decisions()
+    run = current_run(service, situation.tasks)
+    total = service.spec.mode.replicated_job.total_completions
+    for task in situation.tasks:
+        if task.slot > total and task.desired_state < states.REMOVE:
+            decisions.actions.append(SetDesired(task, states.REMOVE, "the job was scaled down"))
+        elif states.is_wanted(task) and (reason := _stop_reason(task, run, situation, decisions)):
+            decisions.actions.append(SetDesired(task, states.SHUTDOWN, reason))
+    if decisions.actions or service.waits_for:
+        return decisions
+    by_slot = Slots(situation)
+    slots.raise_ready(by_slot, decisions, set())
+    due = due_slots(situation, run)
+    if not is_global(service):
+        due = due[: max(0, concurrent_tasks(service.spec) - len(by_slot.live))]
+    decisions.actions += [_next_attempt(slot, run.get(slot), by_slot) for slot in due if slot not in by_slot.live]
+    return decisions
+
+
+def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], situation: Situation, decisions: Decisions) -> str:
+    """Returns why a wanted task must be shut down; empty if it stays."""
+    if task.spec_version != situation.service.spec_version:
+        return "a new run of the job has started"
+    if not is_active(task):
+        if task.desired_state < states.RUNNING and task.not_before_unix_ms > situation.now_ms:
+            # It was rejected during its restart delay. The delay still applies, or retries would spin.
+            decisions.wake_at(task.not_before_unix_ms)
+            return ""
+        return "ended"
+    if run[slot_of(task)].task.id != task.id:
+        return "another task has taken its slot"
+    reason, ask_again_ms = slots.node_trouble(task, situation)
+    if ask_again_ms:
+        decisions.wake_at(ask_again_ms)
+    return reason
+
+
+def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:
+    # `raise_ready` starts a READY task once the delay has passed and the slot's old tasks have stopped.
+    desired = states.RUNNING if all(states.is_stopped(task) for task in by_slot.all.get(slot, ())) else states.READY
+    if previous is None:
+        return Create(slot, "created", desired)
+    if not states.failed(previous.task):
+        return Create(slot, "replaces an interrupted task", desired)
+    verdict = retry_verdict(previous.task, previous.attempts)
+    if not verdict.delay_ms:
+        return Create(slot, f"retries: {verdict.reason}", desired, restart_count=verdict.count)
+    reason = f"retries in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
+    return Create(slot, reason, states.READY, by_slot.situation.now_ms + verdict.delay_ms, verdict.count)

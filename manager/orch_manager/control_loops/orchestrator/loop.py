@@ -1,0 +1,322 @@
+"""The orchestrator's control loop: turns the pure decisions on each changed service into writes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots
+from orch_manager.control_loops.orchestrator.slots import (
+    Create,
+    Decisions,
+    SetDesired,
+    SetLimits,
+    SetPlacement,
+    Situation,
+)
+from orch_manager.quotas import has_memory_quota
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import Reader
+from orch_manager.store.workspace import Workspace
+from orch_model.modes import is_global, is_job, slot_of
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import UpdateState
+
+
+class _Nodes(Mapping[str, Node]):
+    """The nodes of a workspace, looked up when asked for."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        self._workspace = workspace
+
+    def __getitem__(self, node_id: str) -> Node:
+        node = self._workspace.get(Node, node_id)
+        if node is None:
+            raise KeyError(node_id)
+        return node
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([node.id for node in self._workspace.all(Node)])
+
+    def __len__(self) -> int:
+        return len(self._workspace.all(Node))
+
+
+class Orchestrator:
+    """See the module. A `ControlLoop`.
+
+    Args:
+        on_failure: told the reason of every task that ended badly, for metrics.
+        leading_for_ms: returns how long this manager has been the leader.
+    """
+
+    def __init__(
+        self, on_failure: Callable[[Task], None] = lambda _task: None, leading_for_ms: Callable[[], int] = lambda: 0
+    ) -> None:
+        self._leading_for_ms = leading_for_ms
+        self._on_failure = on_failure
+        self._dirty: dict[str, None] = {}
+        self._wake_ms: dict[str, int] = {}
+        self._waiting: set[str] = set()
+        """Services that wait for others."""
+
+    def reset(self, reader: Reader) -> None:
+        """Every service may need something."""
+        self._wake_ms.clear()
+        services = reader.all(Service)
+        self._dirty = dict.fromkeys(service.id for service in services)
+        self._waiting = {service.id for service in services if service.waits_for}
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Notes which services a change concerns."""
+        if kind in (Task, Service):
+            self._dirty.update(dict.fromkeys(self._waiting))
+        task = new if isinstance(new, Task) else old
+        if isinstance(task, Task):
+            if _matters(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None):
+                self._dirty[task.service_id] = None
+            if isinstance(new, Task) and states.failed(new) and not (isinstance(old, Task) and states.failed(old)):
+                self._on_failure(new)
+        elif isinstance(new, Service):
+            self._dirty[new.id] = None
+            if new.waits_for:
+                self._waiting.add(new.id)
+            else:
+                self._waiting.discard(new.id)
+        elif isinstance(old, Service):
+            self._waiting.discard(object_id)
+            self._dirty.pop(object_id, None)
+            self._wake_ms.pop(object_id, None)
+        elif kind is Node and not _only_claims_differ(old, new):
+            self._dirty_nodes = True
+
+    _dirty_nodes = False
+
+    def has_work(self) -> bool:
+        """True when a service must be looked at."""
+        return bool(self._dirty) or self._dirty_nodes
+
+    def step(self, workspace: Workspace) -> int | None:
+        """Looks at every service that changed or whose time has come."""
+        if self._dirty_nodes:
+            self._dirty_nodes = False
+            self._dirty.update(dict.fromkeys(service.id for service in workspace.all(Service)))
+        self._dirty.update(dict.fromkeys(each for each, at_ms in self._wake_ms.items() if at_ms <= workspace.now_ms))
+        for service_id in list(self._dirty):
+            if not workspace.has_room(2):
+                break
+            del self._dirty[service_id]
+            self._wake_ms.pop(service_id, None)
+            service = workspace.get(Service, service_id)
+            if service is None:
+                self._remove_orphans(workspace, service_id)
+            else:
+                self._reconcile(workspace, service)
+        return min(self._wake_ms.values(), default=None)
+
+    def _situation(self, workspace: Workspace, service_id: str) -> Situation | None:
+        service = workspace.get(Service, service_id)
+        if service is None:
+            return None
+        tasks = workspace.find(Task, service_id=service_id)
+        since_ms, has_quota = workspace.now_ms - self._leading_for_ms(), has_memory_quota(workspace, service)
+        return Situation(service, tasks, _Nodes(workspace), workspace.now_ms, since_ms, has_quota)
+
+    def _reconcile(self, workspace: Workspace, service: Service) -> None:
+        if service.pending_delete:
+            self._remove_tasks(workspace, service)
+            return
+        if service.waits_for:
+            _ask_others(workspace, service)
+        situation = self._situation(workspace, service.id)
+        assert situation is not None
+        service = situation.service  # it may wait no more
+        if is_global(service):
+            _note_nodes(workspace, service, len(_global_nodes(situation)))
+        if is_job(service):
+            _note_run(workspace, service.id)
+            self._carry_out(workspace, service, jobs.decide(situation))
+            return
+        decisions = slots.decide(situation)
+        if not self._carry_out(workspace, service, decisions):
+            return
+        situation = self._situation(workspace, service.id)
+        assert situation is not None
+        if situation.service.waits_for:
+            return
+        decisions, change = rolling_update.decide(situation)
+        if change is not None:
+            _write_update_state(workspace, service, change)
+            self._dirty[service.id] = None
+            return
+        self._carry_out(workspace, service, decisions)
+
+    def _carry_out(self, workspace: Workspace, service: Service, decisions: Decisions) -> bool:
+        """Writes the decisions; False when the step had no room for all of them: the rest comes in the next."""
+        if decisions.wake_ms is not None:
+            self._wake_ms[service.id] = min(decisions.wake_ms, self._wake_ms.get(service.id, decisions.wake_ms))
+        for position, action in enumerate(decisions.actions):
+            # An old task and its replacement are written together: never one without the other.
+            paired = isinstance(action, SetDesired) and any(
+                isinstance(later, Create) and later.slot == slot_of(action.task)
+                for later in decisions.actions[position + 1 :][:4]
+            )
+            if not workspace.has_room(4 if paired else 1):
+                self._dirty[service.id] = None
+                return False
+            if isinstance(action, Create):
+                _create(workspace, service, action)
+            elif isinstance(action, SetLimits):
+                _set_limits(workspace, service, action)
+            elif isinstance(action, SetPlacement):
+                task = workspace.edit(action.task)
+                task.spec.placement.CopyFrom(service.spec.task.placement)
+                workspace.put(task)
+            else:
+                _set_desired(workspace, action)
+        return True
+
+    def _remove_tasks(self, workspace: Workspace, service: Service) -> None:
+        for task in workspace.find(Task, service_id=service.id):
+            if task.desired_state >= states.REMOVE:
+                continue
+            if not workspace.may_touch(Task, task.id):
+                self._dirty[service.id] = None
+                return
+            _set_desired(workspace, SetDesired(task, states.REMOVE, "its service is being removed"))
+
+    def _remove_orphans(self, workspace: Workspace, service_id: str) -> None:
+        """Tasks whose service is gone (a leader that fell in between): nobody wants them."""
+        for task in workspace.find(Task, service_id=service_id):
+            if task.desired_state < states.REMOVE and workspace.may_touch(Task, task.id):
+                _set_desired(workspace, SetDesired(task, states.REMOVE, "its service is gone"))
+
+
+def _matters(old: Task | None, new: Task | None) -> bool:
+    """True when a change of a task can change a decision: it came, went, ran, stopped, or is wanted otherwise."""
+    if old is None or new is None:
+        return True
+    if old.desired_state != new.desired_state or old.status.limits != new.status.limits:
+        return True
+    if old.not_before_unix_ms != new.not_before_unix_ms:
+        return True
+    before, after = old.status.state, new.status.state
+    return before != after and after >= states.RUNNING
+
+
+def _ask_others(workspace: Workspace, service: Service) -> None:
+    """Writes what a service waits for, or that it waits no more."""
+
+    def find(name: str) -> tuple[Service, list[Task]] | None:
+        other = next(iter(workspace.find(Service, name=name)), None)
+        if other is None:
+            return None
+        tasks = workspace.find(Task, service_id=other.id)
+        if is_global(other):
+            meant = _global_nodes(Situation(other, tasks, _Nodes(workspace), workspace.now_ms))
+            tasks = [task for task in tasks if task.node_id in meant]
+        return other, tasks
+
+    why = dependencies.awaited(service, find)
+    if why == service.waits_for:
+        return
+    edited = workspace.edit(service)
+    edited.waits_for = why
+    if not why and edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
+        # The time that it waited is not the update's.
+        edited.update_status.started_at_unix_ms = workspace.now_ms
+    workspace.put(edited)
+
+
+def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> bool:
+    """Whether a node changed in nothing but its volume claims, which concern only the scheduler."""
+    if not isinstance(old, Node) or not isinstance(new, Node) or old.volume_claims == new.volume_claims:
+        return False
+    others = (field.name for field in Node.DESCRIPTOR.fields if field.name not in ("meta", "volume_claims"))
+    return all(getattr(old, name) == getattr(new, name) for name in others)
+
+
+def _global_nodes(situation: Situation) -> set[str]:
+    return jobs.counted_nodes(situation) if is_job(situation.service) else slots.meant_nodes(situation)
+
+
+def _note_run(workspace: Workspace, service_id: str) -> None:
+    """Records the number and start time of a job's run, once its dependencies let it start."""
+    service = workspace.get(Service, service_id)
+    if service is None or service.waits_for or service.job_status.iteration == service.spec_version:
+        return
+    edited = workspace.edit(service)
+    edited.job_status.iteration = service.spec_version
+    edited.job_status.last_execution_unix_ms = workspace.now_ms
+    workspace.put(edited)
+
+
+def _note_nodes(workspace: Workspace, service: Service, count: int) -> None:
+    """Writes how many tasks a global service is to have: those who wait for it, and lists, cannot know."""
+    if service.HasField("global_nodes") and service.global_nodes == count:
+        return
+    edited = workspace.edit(service)
+    edited.global_nodes = count
+    workspace.put(edited)
+
+
+def _create(workspace: Workspace, service: Service, action: Create) -> None:
+    spec, version = slots.version_in_force(service)
+    if version != service.spec_version:
+        service = copy_of(service)
+        service.spec.CopyFrom(spec)
+        service.spec_version = version
+    task = states.new_task(
+        service, action.slot, task_id=workspace.ids.new(), now_ms=workspace.now_ms, term=workspace.term
+    )
+    task.desired_state = action.desired_state
+    task.not_before_unix_ms = action.not_before_ms
+    task.restart_count = action.restart_count
+    task.status.message = action.reason
+    workspace.put(task)
+
+
+def _set_limits(workspace: Workspace, service: Service, action: SetLimits) -> None:
+    current = workspace.get(Task, action.task.id)
+    if current is None or states.has_ended(current):
+        return
+    task = workspace.edit(current)
+    task.spec.resources.limits.CopyFrom(service.spec.task.resources.limits)
+    task.spec_version = task.limits_version = service.spec_version
+    workspace.put(task)
+
+
+def _set_desired(workspace: Workspace, action: SetDesired) -> None:
+    current = workspace.get(Task, action.task.id)
+    if current is None or current.desired_state >= action.desired_state:
+        return
+    task = workspace.edit(current)
+    task.desired_state = action.desired_state
+    # What the agent last said stands; why it is no longer wanted is told where nothing else is.
+    if not states.has_ended(task) and action.desired_state > states.RUNNING:
+        task.status.message = action.reason
+    workspace.put(task)
+
+
+def _write_update_state(workspace: Workspace, service: Service, change: rolling_update.SetUpdateState) -> None:
+    current = workspace.get(Service, service.id)
+    assert current is not None
+    edited = workspace.edit(current)
+    status = edited.update_status
+    if change.roll_back:
+        failed_spec = current.spec
+        replicas = current.spec.mode
+        edited.spec.CopyFrom(current.previous_spec)
+        # People scale while an update runs: the count is theirs, not the old version's.
+        edited.spec.mode.CopyFrom(replicas)
+        edited.previous_spec.CopyFrom(failed_spec)
+        # Slots that the update has not reached run this version still: they stay.
+        edited.spec_version = current.previous_spec_version
+        edited.previous_spec_version = current.spec_version
+        status.started_at_unix_ms = workspace.now_ms
+        status.completed_at_unix_ms = 0
+    status.state = change.state
+    status.message = change.message
+    if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
+        status.completed_at_unix_ms = workspace.now_ms
+    workspace.put(edited)

@@ -1,0 +1,286 @@
+"""Which slots of a service change to its new version next, and what becomes of an update that goes wrong. Pure.
+
+Level-triggered: everything is read off the tasks and the service's update status, so that a new leader goes on where
+the old one was. Semantics are Swarm's (SwarmKit: manager/orchestrator/update/updater.go) and a deadline: a slot that
+does not run in time has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.orchestrator.slots import (
+    Create,
+    Decisions,
+    SetDesired,
+    SetLimits,
+    SetPlacement,
+    Situation,
+    Slots,
+)
+from orch_model import restart
+from orch_model.modes import Slot
+from orch_model.updates import monitor_ms
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
+
+ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
+PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
+UNFINISHED = (*ROLLING, *PAUSED)
+TAKEN_BACK = (
+    UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
+    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
+    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SetUpdateState:
+    """A new update status for the service; `roll_back` puts the previous specification back as well."""
+
+    state: UpdateState.ValueType
+    message: str
+    roll_back: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """How far the slots of an update are."""
+
+    outdated: list[Slot]
+    in_flight: list[Slot]
+    failed: list[Slot]
+    #: Slots that the update is done with, including failed ones.
+    settled: list[Slot]
+    #: Nodes of a global service that are not heard of, and have an older task.
+    away: list[Slot]
+    #: When the last slot came up, 0 before the first.
+    last_up_ms: int
+
+
+def config_in_force(situation: Situation) -> UpdateConfig:
+    """The configuration of the update, or of the rollback while one is under way."""
+    service = situation.service
+    rolling_back = service.update_status.state in (
+        UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
+        UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
+    )
+    return service.spec.rollback if rolling_back else service.spec.update
+
+
+def _deadline_ms(config: UpdateConfig) -> int:
+    return (
+        config.progress_deadline_ms if config.HasField("progress_deadline_ms") else defaults.UPDATE_PROGRESS_DEADLINE_MS
+    )
+
+
+def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
+    """True when a task of the new version failed, since the update began, before it was up for the monitored time."""
+    if not states.failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
+        return False
+    # Of a task without a health check the word that it ran may have been overtaken by that of its end.
+    has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
+    up_ms = task.running_since_unix_ms or (0 if has_check else task.status.container.started_at_unix_ms)
+    return not up_ms or task.status.timestamp_unix_ms - up_ms <= monitor_ms(config)
+
+
+def _up_since_ms(task: Task) -> int:
+    return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
+
+
+def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
+    """Returns when the update moves on from a slot with these failed tasks: `delay` after the first failure."""
+    first = min(failures, key=lambda task: task.status.timestamp_unix_ms)
+    end_ms = first.status.timestamp_unix_ms + config.delay_ms
+    if not first.restart_count:
+        return end_ms
+    # A crash loop has pushed the first failure out of the history, so `end_ms` recedes with every restart.
+    begun = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
+    return min(end_ms, slots.situation.service.update_status.started_at_unix_ms + begun * config.delay_ms)
+
+
+def _measure(  # noqa: PLR0912 - one branch for each state of a slot
+    slots: Slots, config: UpdateConfig, decisions: Decisions
+) -> _Progress:
+    situation = slots.situation
+    started_ms = situation.service.update_status.started_at_unix_ms
+    progress = _Progress([], [], [], [], [], 0)
+    placement = slots.spec.task.placement
+    last_up = 0
+    for slot, tasks in sorted(slots.all.items()):
+        live = slots.live.get(slot, [])
+        fresh = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
+        current = [task for task in live if not slots.is_outdated(task)]
+        running = [
+            task for task in current if task.status.state == states.RUNNING and task.desired_state == states.RUNNING
+        ]
+        overdue = False
+        if not running and fresh and current:
+            # After a rollback, the slot's history holds tasks of this version from before the update.
+            created_ms = [task.meta.created_at_unix_ms or situation.now_ms for task in fresh]
+            first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
+            due_ms = max(first_ms, situation.leading_since_ms) + _deadline_ms(config)
+            overdue = situation.now_ms >= due_ms
+            if not overdue:
+                decisions.wake_at(due_ms)
+        failures = [task for task in fresh if _failed_in_update(task, config, started_ms)]
+        if (overdue or failures) and slots.takes_new(slot):
+            progress.failed.append(slot)
+            if failures and situation.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
+                decisions.wake_at(end_ms)
+                progress.in_flight.append(slot)
+            elif live or slots.is_exhausted(slot):
+                progress.settled.append(slot)
+        elif running and any(states.awaits_limits(task) for task in running):
+            due_ms = max(started_ms, situation.leading_since_ms) + _deadline_ms(config)
+            if situation.now_ms < due_ms:
+                decisions.wake_at(due_ms)
+                progress.in_flight.append(slot)
+            else:
+                progress.failed.append(slot)
+                progress.settled.append(slot)
+        elif running:
+            up_ms = max(_up_since_ms(task) for task in running)
+            last_up = max(last_up, up_ms)
+            made_now = any(task.meta.created_at_unix_ms >= started_ms for task in running)
+            if made_now and situation.now_ms < up_ms + config.delay_ms:
+                decisions.wake_at(up_ms + config.delay_ms)
+                progress.in_flight.append(slot)
+            else:
+                progress.settled.append(slot)
+        elif current and slots.takes_new(slot):
+            progress.in_flight.append(slot)
+        elif live and slots.takes_new(slot):
+            progress.outdated.append(slot)
+        elif live and not states.node_is_up(situation.nodes.get(live[0].node_id)):
+            progress.away.append(slot)
+        elif slots.is_exhausted(slot):
+            progress.settled.append(slot)  # the new version has done its work, or is not tried again
+    return replace(progress, last_up_ms=last_up)
+
+
+def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
+    """What the update of a service needs done now; a change of its status is written before anything else."""
+    slots, decisions = Slots(situation), Decisions()
+    status = situation.service.update_status
+    config = config_in_force(situation)
+    progress = _measure(slots, config, decisions)
+    if status.state in ROLLING:
+        change = _judge(slots, config, progress, decisions)
+        if change is not None:
+            return Decisions(), change
+    elif status.state in PAUSED:
+        return Decisions(), None
+    decisions.actions += [
+        SetPlacement(task)
+        for live in slots.live.values()
+        for task in live
+        if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
+    ]
+    if not starts_first(config, situation.tasks):
+        _stop_blocking_tasks(slots, decisions)
+    batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
+    for slot in in_update_order(slots, progress.outdated)[:batch]:
+        _change_slot(slots, slot, config, decisions)
+    return decisions, None
+
+
+def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
+    """Frees a start-first update that found no room and was then changed to stop-first."""
+    for live in (tasks for slot, tasks in slots.live.items() if slots.takes_new(slot)):
+        if any(task.status.state == states.PENDING and not slots.is_outdated(task) for task in live):
+            reason = "makes room for its replacement"
+            decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)]
+
+
+def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
+    """Returns how many of the outdated slots may begin their update now."""
+    parallelism = config.parallelism if config.HasField("parallelism") else defaults.UPDATE_PARALLELISM
+    return min(outdated, max(0, parallelism - in_flight)) if parallelism else outdated
+
+
+def in_update_order(slots: Slots, outdated: Iterable[Slot]) -> list[Slot]:
+    """Sorts slots for an update. Those without a running task have nothing to lose and come first."""
+    return sorted(outdated, key=lambda slot: (_any_running(slots.live[slot]), slot))
+
+
+def starts_first(config: UpdateConfig, old: Iterable[Task]) -> bool:
+    """Whether the old tasks of a slot keep running until their replacement runs."""
+    return config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and _any_running(old)
+
+
+def needs_replacement(slots: Slots, task: Task) -> bool:
+    """Whether the update replaces a live task, instead of keeping it or changing its limits in place."""
+    return slots.is_outdated(task) and not _takes_limits(slots, task)
+
+
+def _any_running(tasks: Iterable[Task]) -> bool:
+    return any(task.status.state == states.RUNNING for task in tasks)
+
+
+def _takes_limits(slots: Slots, task: Task) -> bool:
+    """True when a running task needs new limits only, which its node has not refused yet."""
+    service = slots.situation.service
+    keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
+    return (
+        task.status.state == states.RUNNING == task.desired_state
+        and (keeps_memory or not slots.situation.has_memory_quota)
+        and task.id not in slots.misplaced
+        and service.HasField("previous_spec")
+        and task.spec_version == service.previous_spec_version
+        and states.only_limits_differ(service.previous_spec, service.spec)
+    )
+
+
+def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Decisions) -> None:
+    old = slots.live[slot]
+    if len(old) == 1 and _takes_limits(slots, old[0]):
+        decisions.actions.append(SetLimits(old[0]))
+        return
+    refused = next((why for task in old if (why := states.refused_limits(task))), "")
+    reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
+    if starts_first(config, old):
+        decisions.actions.append(Create(slot, reason))
+        return
+    decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in old]
+    stopped = all(states.is_stopped(task) for task in slots.all[slot])
+    decisions.actions.append(Create(slot, reason, states.RUNNING if stopped else states.READY))
+
+
+def _judge(slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> SetUpdateState | None:
+    """The end of an update, good or bad; None while it goes on."""
+    situation = slots.situation
+    rolling_back = situation.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+    if progress.failed and len(progress.failed) / max(1, slots.wanted) > config.max_failure_ratio:
+        change = _on_failure(slots, config, progress, rolling_back=rolling_back)
+        if change is not None:
+            return change
+    if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.wanted:
+        return None
+    since_ms = max(progress.last_up_ms, situation.service.update_status.started_at_unix_ms)
+    end_ms = since_ms + monitor_ms(config)
+    if situation.now_ms < end_ms:
+        decisions.wake_at(end_ms)
+        return None
+    failed = f", but {len(progress.failed)} of {slots.wanted} tasks failed" if progress.failed else ""
+    if rolling_back:
+        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}")
+    return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}")
+
+
+def _on_failure(
+    slots: Slots, config: UpdateConfig, progress: _Progress, *, rolling_back: bool
+) -> SetUpdateState | None:
+    action = config.failure_action or FailureAction.FAILURE_ACTION_PAUSE
+    where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
+    what = f"{len(progress.failed)} of {slots.wanted} tasks failed, the first {where}"
+    if action == FailureAction.FAILURE_ACTION_CONTINUE:
+        return None
+    if rolling_back:
+        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
+    if action == FailureAction.FAILURE_ACTION_ROLLBACK and slots.situation.service.HasField("previous_spec"):
+        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True)
+    return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")

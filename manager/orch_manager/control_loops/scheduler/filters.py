@@ -1,0 +1,202 @@
+"""The filters a node must pass, each refusing with a reason; in Swarm's order (SwarmKit: scheduler/filter.go)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.scheduler.constraints import first_broken
+from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
+from orch_model import privileges
+from orch_model.compatibility import is_older_than, required_protocol
+from orch_model.network import features
+from orch_model.network.published_ports import HostPort
+from orch_model.platforms import can_run, normal_architecture
+from orch_model.volume_drivers import missing_plugin
+from orch_proto.objects_pb2 import Node, Task
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """What the tasks of a group ask of a node, worked out once."""
+
+    service_id: str
+    spec_version: int
+    nano_cpus: int
+    memory_bytes: int
+    constraints: tuple[str, ...]
+    preferences: tuple[str, ...]
+    platforms: tuple[tuple[str, str], ...]
+    ports: tuple[HostPort, ...]
+    max_replicas_per_node: int
+    image_architecture: str = ""
+    #: Kind and count of each generic resource.
+    generic: tuple[tuple[str, int], ...] = ()
+    privileges: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
+    volume_plugin: str = ""
+    #: The lowest agent protocol version, and the feature that requires it.
+    protocol: tuple[int, str] = (0, "")
+
+    @staticmethod
+    def of(task: Task) -> Demand:
+        """The demand of a task; identical for all tasks of a service version."""
+        placement, reserved = task.spec.placement, task.spec.resources.reservations
+        return Demand(
+            service_id=task.service_id,
+            spec_version=task.spec_version,
+            nano_cpus=reserved.nano_cpus,
+            memory_bytes=reserved.memory_bytes,
+            generic=tuple((each.kind, each.discrete) for each in reserved.generic),
+            constraints=tuple(placement.constraints),
+            preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
+            platforms=tuple(
+                (platform.os, normal_architecture(platform.architecture)) for platform in placement.platforms
+            ),
+            ports=tuple(host_ports(task.endpoint.ports)),
+            max_replicas_per_node=placement.max_replicas_per_node,
+            image_architecture=normal_architecture(placement.image_architecture),
+            privileges=privileges.wanted_by_task(task),
+            protocol=required_protocol(task),
+            volume_plugin=missing_plugin(task.spec.container),
+            networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
+        )
+
+
+def _ready(_demand: Demand, info: NodeInfo) -> str:
+    return states.node_takes_tasks(info.node)
+
+
+def _resources(demand: Demand, info: NodeInfo) -> str:
+    if demand.memory_bytes > info.memory_free_bytes:
+        return "insufficient memory"
+    if demand.nano_cpus > info.cpu_free:
+        return "insufficient CPU"
+    for kind, count in demand.generic:
+        if all(each.kind != kind for each in info.node.description.resources.generic):
+            return f"{kind} not offered with `orchd --generic-resource`"
+        if info.free_generic(kind, count) is None:
+            return f"insufficient {kind}"
+    return ""
+
+
+def _plugin(demand: Demand, _info: NodeInfo) -> str:
+    return f"missing volume plugin {demand.volume_plugin}" if demand.volume_plugin else ""
+
+
+def _constraints(demand: Demand, info: NodeInfo) -> str:
+    broken = first_broken(demand.constraints, info.node)
+    return f"constraint {broken} not met" if broken else ""
+
+
+def _platform(demand: Demand, info: NodeInfo) -> str:
+    if not demand.platforms and not demand.image_architecture:
+        return ""
+    mine = info.node.description.platform
+    architecture = normal_architecture(mine.architecture)
+    if not can_run(architecture, demand.image_architecture):
+        return f"image is for {demand.image_architecture}"
+    if not demand.platforms:
+        return ""
+    for system, wanted in demand.platforms:
+        if system in ("", mine.os.lower()) and can_run(architecture, wanted):
+            return ""
+    return "unsupported platform"
+
+
+def _version(demand: Demand, info: NodeInfo) -> str:
+    version, feature = demand.protocol
+    is_too_old = version and is_older_than(info.node.description.engine, version)
+    return f"orch needs an upgrade for {feature}" if is_too_old else ""
+
+
+def _policy(demand: Demand, info: NodeInfo) -> str:
+    refused = info.policy.first_refused(demand.privileges) if demand.privileges else ""
+    return f"{refused} not allowed" if refused else ""
+
+
+def _networks(demand: Demand, info: NodeInfo) -> str:
+    return features.first_missing(demand.networks, info.node.description.features) if demand.networks else ""
+
+
+def _host_ports(demand: Demand, info: NodeInfo) -> str:
+    for port in demand.ports:
+        if any(info.ports.clashes(port)):
+            return f"host port {port[2]} in use"
+    return ""
+
+
+def _max_replicas(demand: Demand, info: NodeInfo) -> str:
+    limit = demand.max_replicas_per_node
+    if limit and info.by_service.get(demand.service_id, 0) >= limit:
+        return "max replicas per node reached"
+    return ""
+
+
+Filter = Callable[[Demand, NodeInfo], str]
+#: Name (a metric's label) and function, in the order in which they are asked.
+FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
+    ("ready", _ready),
+    ("resource", _resources),
+    ("plugin", _plugin),
+    ("constraint", _constraints),
+    ("platform", _platform),
+    ("version", _version),
+    ("policy", _policy),
+    ("network", _networks),
+    ("host-port", _host_ports),
+    ("max-replicas", _max_replicas),
+)
+#: Those whose answer changes when a task of the same group is placed on the node.
+_CHANGED_BY_PLACING: Final = tuple(
+    check for name, check in FILTERS if name in ("resource", "host-port", "max-replicas")
+)
+
+
+def refusal(demand: Demand, info: NodeInfo) -> tuple[str, str]:
+    """The first filter that refuses the node, and why; two empty strings when it may take the task."""
+    for name, check in FILTERS:
+        reason = check(demand, info)
+        if reason:
+            return name, reason
+    return "", ""
+
+
+def may_fit_after_stops(demand: Demand, info: NodeInfo) -> bool:
+    """Whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
+    lasting = (check for _, check in FILTERS if check not in (_resources, _host_ports))
+    return info.has_stopping_tasks and not any(check(demand, info) for check in lasting)
+
+
+def may_fit_after_recovery(demand: Demand, info: NodeInfo) -> bool:
+    """Whether only the problems that a node reports keep the task away. They may pass by themselves."""
+    problems = info.node.description.problems
+    if not problems or _ready(demand, info) != ", ".join(problems):
+        return False
+    return not any(check(demand, info) for _, check in FILTERS if check is not _ready)
+
+
+def meets_placement(demand: Demand, node: Node) -> bool:
+    """Whether a node meets the constraints and platforms of a demand, whatever runs on it."""
+    info = NodeInfo(node)
+    return not (_constraints(demand, info) or _platform(demand, info))
+
+
+def refusal_after_placing(demand: Demand, info: NodeInfo) -> str:
+    """Why a node that passed all filters before takes no further task of the group; empty when it does."""
+    for check in _CHANGED_BY_PLACING:
+        reason = check(demand, info)
+        if reason:
+            return reason
+    return ""
+
+
+def explain(reasons: Counter[str]) -> str:
+    """The sentence that a task without a place carries: "no suitable node (insufficient memory on 1 node)"."""
+    if not reasons:
+        return "no suitable node (the cluster has no nodes)"
+    parts = [f"{reason} on {count} node{'s' if count > 1 else ''}" for reason, count in sorted(reasons.items())]
+    return f"no suitable node ({'; '.join(parts)})"

@@ -1,0 +1,212 @@
+"""The decision itself, pure: tasks and nodes in, placements and reasons out.
+
+Tasks of one service version are placed as a group: nodes are filtered once, then each task goes to the best node of a
+heap. Ranking is Swarm's: faulty nodes last, then fewest tasks of the service, then fewest tasks in all; a preference
+spreads over its branches first (SwarmKit: manager/scheduler/scheduler.go, decision_tree.go).
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from orch_manager.control_loops.scheduler.affinity import Affinities
+from orch_manager.control_loops.scheduler.constraints import preference_value
+from orch_manager.control_loops.scheduler.filters import (
+    Demand,
+    explain,
+    may_fit_after_recovery,
+    may_fit_after_stops,
+    refusal,
+    refusal_after_placing,
+)
+from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
+from orch_manager.control_loops.scheduler.volumes import local_volumes, stays_with_volumes
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import GenericResource, TaskState
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where a task goes; no node id: nowhere, for `reason`."""
+
+    task: Task
+    node_id: str
+    reason: str
+    #: The generic resources that the task gets on that node.
+    resources: Sequence[GenericResource] = ()
+    #: The task has no node, but tasks that are stopping may make room for it, or an unhealthy node may recover.
+    awaits_stop: bool = False
+
+
+@dataclass(slots=True)
+class Outcome:
+    """All placements of a round, and how many nodes each filter refused."""
+
+    placements: list[Placement] = field(default_factory=list)
+    filtered: Counter[str] = field(default_factory=Counter)
+
+
+_Rank = tuple[bool, int, int, str]
+
+
+def _rank(demand: Demand, info: NodeInfo, now_ms: int) -> _Rank:
+    faulty = info.is_faulty(demand.service_id, demand.spec_version, now_ms)
+    return faulty, info.by_service.get(demand.service_id, 0), info.total, info.node.id
+
+
+class _Branch:
+    """One value of a spread preference: the nodes or further branches under it, and the tasks of the service there."""
+
+    def __init__(self) -> None:
+        self.tasks = 0
+        self.branches: dict[str, _Branch] = {}
+        self.heap: list[_Rank] = []
+
+    def empty(self) -> bool:
+        """True when no node below can take a further task."""
+        return not self.heap and all(branch.empty() for branch in self.branches.values())
+
+
+def _grow(demand: Demand, infos: Iterable[NodeInfo], now_ms: int) -> _Branch:
+    root = _Branch()
+    for info in infos:
+        rank = _rank(demand, info, now_ms)
+        branch = root
+        branch.tasks += rank[1]
+        for descriptor in demand.preferences:
+            branch = branch.branches.setdefault(preference_value(info.node, descriptor), _Branch())
+            branch.tasks += rank[1]
+        branch.heap.append(rank)
+    _heapify(root)
+    return root
+
+
+def _heapify(branch: _Branch) -> None:
+    heapq.heapify(branch.heap)
+    for child in branch.branches.values():
+        _heapify(child)
+
+
+def _pick(root: _Branch) -> tuple[list[_Branch], _Rank] | None:
+    """The best node: in each level the branch with the fewest tasks of the service. The path to it, and its rank."""
+    path = [root]
+    while path[-1].branches:
+        living = [(child.tasks, value) for value, child in path[-1].branches.items() if not child.empty()]
+        if not living:
+            return None
+        path.append(path[-1].branches[min(living)[1]])
+    if not path[-1].heap:
+        return None
+    return path, heapq.heappop(path[-1].heap)
+
+
+def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
+    """The node that the task is for, if it is one of a global service; else all."""
+    if not task.node_id:
+        return nodes.infos.values()
+    info = nodes.infos.get(task.node_id)
+    return [] if info is None else [info]
+
+
+def _place_group(
+    group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome, only: Sequence[str] = ()
+) -> None:
+    demand = Demand.of(group[0])
+    reasons: Counter[str] = Counter()
+    fitting = []
+    awaits_stop = False
+    for info in [nodes.infos[node_id] for node_id in only] or _candidates(group[0], nodes):
+        awaits_stop = awaits_stop or may_fit_after_stops(demand, info) or may_fit_after_recovery(demand, info)
+        name, reason = refusal(demand, info)
+        if reason:
+            reasons[reason] += 1
+            outcome.filtered[name] += 1
+        else:
+            fitting.append(info)
+    root = _grow(demand, fitting, now_ms)
+    for task in group:
+        picked = _pick(root)
+        if picked is None:
+            outcome.placements.append(Placement(task, "", explain(reasons), awaits_stop=awaits_stop))
+            continue
+        path, rank = picked
+        info = nodes.infos[rank[3]]
+        placed = Task(id=task.id, service_id=task.service_id, spec_version=task.spec_version, node_id=rank[3])
+        placed.spec.resources.CopyFrom(task.spec.resources)
+        for kind, count in demand.generic:
+            placed.assigned_resources.extend(info.free_generic(kind, count) or ())
+        placed.endpoint.CopyFrom(task.endpoint)
+        if task.spec.container.mounts:
+            placed.spec.container.mounts.extend(task.spec.container.mounts)
+            placed.service_name, placed.slot = task.service_name, task.slot
+            placed.service_labels.update(task.service_labels)
+        placed.desired_state = TaskState.TASK_STATE_RUNNING
+        placed.status.state = TaskState.TASK_STATE_ASSIGNED
+        nodes.put_task(placed, now_ms)
+        for branch in path:
+            branch.tasks += 1
+        again = refusal_after_placing(demand, info)
+        if again:
+            reasons[again] += 1
+        else:
+            heapq.heappush(path[-1].heap, _rank(demand, info, now_ms))
+        reason = f"assigned to {info.node.description.hostname or rank[3]}"
+        outcome.placements.append(Placement(task, rank[3], reason, placed.assigned_resources))
+
+
+def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> Sequence[Task]:
+    """Places tasks that have the same volumes. Returns those that may run anywhere."""
+    affinities = Affinities(tasks, nodes)
+    queue = deque(sorted(tasks, key=affinities.has_claim, reverse=True))
+    while queue and (affinity := affinities.of(queue[0])).node_ids:
+        # Tasks with the same restriction go together, so that their nodes are filtered only once.
+        batch = [queue.popleft() for _ in range(len(queue) if affinity.is_shared else 1)]
+        if reason := affinities.waiting_reason(batch[0], affinity):
+            awaits_stop = affinities.awaits_stop(affinity)
+            outcome.filtered["volume"] += len(affinity.node_ids)
+            outcome.placements += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
+            continue
+        attempt = Outcome(filtered=outcome.filtered)
+        _place_group(batch, nodes, now_ms, attempt, affinity.node_ids)  # places at least one
+        outcome.placements += [each for each in attempt.placements if each.node_id]
+        queue.extend(each.task for each in attempt.placements if not each.node_id)
+    return queue
+
+
+def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> None:
+    """Places tasks on the nodes that hold their data, then spreads those that have no data yet."""
+    by_volumes: dict[tuple[str, ...], list[Task]] = {}
+    for task in group:
+        by_volumes.setdefault(tuple(local_volumes(task)), []).append(task)
+    unrestricted: list[Task] = []
+    for tasks in by_volumes.values():
+        unrestricted += _place_near_data(tasks, nodes, now_ms, outcome)
+    if unrestricted:
+        _place_group(unrestricted, nodes, now_ms, outcome)
+
+
+def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> Outcome:
+    """Chooses a node for each task.
+
+    Args:
+        tasks: PENDING tasks; those of one service version are treated as identical.
+        nodes: changed as the tasks are placed, so that no later one overcommits; a dry run passes a set of its own.
+        now_ms: for the memory of faulty nodes.
+    """
+    groups: dict[tuple[str, int, bytes, str], list[Task]] = {}
+    for task in tasks:
+        # Two tasks of one version differ in placement when a constraint was tightened without a restart.
+        key = (task.service_id, task.spec_version, task.spec.placement.SerializeToString(), task.node_id)
+        groups.setdefault(key, []).append(task)
+    outcome = Outcome()
+    # Tasks with volumes have the least choice, so they go first. Those with constraints decide where a new shared
+    # volume is created.
+    stateful = [key for key, group in groups.items() if stays_with_volumes(group[0].spec)]
+    for key in sorted(stateful, key=lambda key: not groups[key][0].spec.placement.constraints):
+        _place_with_volumes(groups.pop(key), nodes, now_ms, outcome)
+    for group in groups.values():
+        _place_group(group, nodes, now_ms, outcome)
+    return outcome

@@ -1,0 +1,80 @@
+"""Holds back tasks that would exceed a quota.
+
+Checking requests is not enough: global services grow with the cluster, rollbacks happen automatically, and old tasks
+keep running while an update is paused or while they stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from orch_manager import task_states as states
+from orch_manager.control_loops.scheduler.placement import Placement
+from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
+from orch_manager.store.tables import Reader
+from orch_model.modes import Slot, slot_of
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.specs_pb2 import Quota
+from orch_proto.stack_prefix import prefix_covers
+
+
+class _Account:
+    """The tasks on nodes that count against one quota."""
+
+    def __init__(self, quota: Quota) -> None:
+        self.quota = quota
+        self.has_stopping_tasks = False
+        self._used = Usage()
+        self._memory_by_slot: dict[tuple[str, Slot], list[int]] = {}
+
+    def refusal_reason(self, task: Task) -> str:
+        if lacks_memory_limit(self.quota, task.spec):
+            return f"the quota for {self.quota.prefix}* requires a memory limit"
+        # Without figures: each new message rewrites all waiting tasks.
+        is_over = excess(self.quota, self._used, self._with(task))
+        return f"the quota for {self.quota.prefix}* is used up (see orch quota ls)" if is_over else ""
+
+    def add(self, task: Task) -> None:
+        self._used = self._with(task)
+        self._slot(task).append(charged_memory_bytes(task.spec))
+        self.has_stopping_tasks |= not states.is_wanted(task)
+
+    def _slot(self, task: Task) -> list[int]:
+        return self._memory_by_slot.setdefault((task.service_id, slot_of(task)), [])
+
+    def _with(self, task: Task) -> Usage:
+        slot = self._slot(task)
+        return self._used - _slot_usage(slot) + _slot_usage([*slot, charged_memory_bytes(task.spec)])
+
+
+def _slot_usage(memory_bytes: list[int]) -> Usage:
+    """The smallest of several tasks in a slot is free, so that an update can proceed under a full quota."""
+    charged = sorted(memory_bytes)[1:] or memory_bytes
+    return Usage(len(charged), sum(charged))
+
+
+def within_quotas(reader: Reader, pending: Sequence[Task]) -> tuple[Sequence[Task], list[Placement]]:
+    """Returns the pending tasks that may be placed, and why each of the others must wait."""
+    if not (quotas := all_quotas(reader)):
+        return pending, []
+    owners = {owner_name(reader, task) for task in pending}
+    accounts = [_Account(quota) for quota in quotas if any(prefix_covers(quota.prefix, name) for name in owners)]
+
+    def accounts_of(task: Task) -> list[_Account]:
+        name = owner_name(reader, task)
+        return [account for account in accounts if prefix_covers(account.quota.prefix, name)]
+
+    for task in reader.all(Task) if accounts else ():
+        if states.holds_resources(task) and states.node_is_up(reader.get(Node, task.node_id)):
+            for account in accounts_of(task):
+                account.add(task)
+    admitted, waiting = [], []
+    for task in pending:
+        covering = accounts_of(task)
+        if full := next((account for account in covering if account.refusal_reason(task)), None):
+            waiting.append(Placement(task, "", full.refusal_reason(task), awaits_stop=full.has_stopping_tasks))
+            continue
+        admitted.append(task)
+        for account in covering:
+            account.add(task)
+    return admitted, waiting

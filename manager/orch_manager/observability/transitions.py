@@ -1,0 +1,73 @@
+"""One log line for every transition of a task and a node, with its reason: the story of the cluster."""
+
+from __future__ import annotations
+
+from orch_manager import task_states as states
+from orch_manager.store.changes import Event
+from orch_manager.store.store import Store
+from orch_manager.store.watch import Resync
+from orch_model.node_status import node_problems, node_status
+from orch_model.support import logs
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.types_pb2 import FAILURE_REASON_MOUNT, FAILURE_REASON_START
+from orch_rpc.audit import record_refusal
+from orch_rpc.callers import Caller, CallerKind
+
+_log = logs.get("transitions")
+
+
+def _task_line(old: Task | None, new: Task | None) -> None:
+    task = new or old
+    assert task is not None
+    bound = _log.bind(task=task.id, service=task.service_name, slot=task.slot)
+    if new is None:
+        bound.debug("task deleted")
+        return
+    if old is None or old.status.state != new.status.state:
+        bound.info(
+            f"task {states.state_name(new.status.state)}",
+            node=new.node_id,
+            reason=new.status.error or new.status.message,
+        )
+    elif old.status.message != new.status.message and new.status.state <= states.PENDING:
+        bound.info("task waits", reason=new.status.message)
+    if old is not None and old.desired_state != new.desired_state:
+        bound.info(f"task wanted {states.state_name(new.desired_state)}", node=new.node_id, reason=new.status.message)
+
+
+def _node_line(old: Node | None, new: Node | None) -> None:
+    if new is not None and (old is None or node_status(old) != node_status(new)):
+        reason = node_problems(new) or new.status.message
+        _log.info(f"node {node_status(new)}", node=new.id, hostname=new.description.hostname, reason=reason)
+    elif new is None and old is not None:
+        _log.info("node removed", node=old.id, hostname=old.description.hostname)
+
+
+async def run(store: Store) -> None:
+    """Writes lines until cancelled."""
+    with store.watch(Task, Node) as watch:
+        async for event in watch:
+            if isinstance(event, Resync):
+                _log.warning("transitions were missed", index=event.index)
+            else:
+                _tell(event)
+                _audit_rejection(store, event)
+
+
+def _audit_rejection(store: Store, event: Event) -> None:
+    """Adds a task that its node has just rejected to the audit log. Some checks run as late as the start."""
+    old, task = event.old, event.new
+    if not isinstance(old, Task) or not isinstance(task, Task) or states.has_ended(old) or not states.failed(task):
+        return
+    if task.status.state == states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
+        node = store.get(Node, task.node_id)
+        caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
+        record_refusal("Node/StartTask", caller, f"task {task.id} of service {task.service_name}", task.status.error)
+
+
+def _tell(event: Event) -> None:
+    old, new = event.old, event.new
+    if isinstance(new, Task) or isinstance(old, Task):
+        _task_line(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None)
+    else:
+        _node_line(old if isinstance(old, Node) else None, new if isinstance(new, Node) else None)

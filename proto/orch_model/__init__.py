@@ -1,0 +1,1 @@
+"""Rules that managers, agents and clients all apply."""

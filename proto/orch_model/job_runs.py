@@ -1,0 +1,73 @@
+"""The state of a job's current run, derived from its tasks. Pure; shared by the manager and the command line.
+
+Every run has its own ``spec_version``, so the tasks of earlier runs never count.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from orch_model import restart
+from orch_model.modes import Slot, slot_of
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_COMPLETE, TASK_STATE_RUNNING
+
+
+class SlotState(enum.Enum):
+    """The state of one slot that has had a task in this run."""
+
+    ACTIVE = "active"  # a task runs or is about to
+    RETRY = "retry"  # the last task did not complete, and the restart policy allows another
+    COMPLETED = "completed"
+    FAILED = "failed"  # permanently
+
+
+@dataclass(frozen=True, slots=True)
+class JobSlot:
+    """One of the completions that a job needs."""
+
+    state: SlotState
+    #: The task that determines the state.
+    task: Task
+    #: The slot's tasks of this run.
+    attempts: Sequence[Task]
+
+
+def is_active(task: Task) -> bool:
+    """Returns whether a task is wanted and has not ended."""
+    return max(task.desired_state, task.status.state) <= TASK_STATE_RUNNING
+
+
+def current_run(service: Service, tasks: Iterable[Task]) -> dict[Slot, JobSlot]:
+    """Returns the slots that the job's current run has started, given all tasks of the job."""
+    by_slot: dict[Slot, list[Task]] = {}
+    for task in tasks:
+        # A task that was withdrawn before it reached a node was not an attempt.
+        if task.spec_version == service.spec_version and (is_active(task) or task.status.state >= TASK_STATE_ASSIGNED):
+            by_slot.setdefault(slot_of(task), []).append(task)
+    return {slot: _job_slot(attempts) for slot, attempts in by_slot.items()}
+
+
+def count_slots(service: Service, tasks: Iterable[Task]) -> Counter[SlotState]:
+    """Returns how many slots of the job's current run are in each state."""
+    return Counter(slot.state for slot in current_run(service, tasks).values())
+
+
+def retry_verdict(task: Task, attempts: Sequence[Task]) -> restart.Verdict:
+    """Applies the restart policy as of the task's end, so that a failure stays permanent when ``window`` passes."""
+    return restart.judge(task, attempts, task.spec.restart, task.status.timestamp_unix_ms)
+
+
+def _job_slot(attempts: list[Task]) -> JobSlot:
+    attempts.sort(key=lambda task: (task.meta.created_at_unix_ms, task.restart_count, task.id))
+    for task in attempts:
+        if task.status.state == TASK_STATE_COMPLETE:
+            return JobSlot(SlotState.COMPLETED, task, attempts)
+    for task in attempts:
+        if is_active(task):
+            return JobSlot(SlotState.ACTIVE, task, attempts)
+    last = attempts[-1]
+    return JobSlot(SlotState.RETRY if retry_verdict(last, attempts).restart else SlotState.FAILED, last, attempts)

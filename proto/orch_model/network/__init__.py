@@ -1,0 +1,1 @@
+"""Rules for networks, addresses and published ports."""

@@ -1,0 +1,166 @@
+"""The privileges that a task needs from its node. `orch_model.node_policy` decides whether it gets them.
+
+Requests and rules use the same words, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``,
+``device:/dev/fuse``, ``bind:/srv`` and ``bind-ro:/proc``.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable
+from typing import Final
+
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
+from orch_model.volume_drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
+from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import MountType
+
+PRIVILEGED: Final = "privileged"
+HOST_NETWORK: Final = "host-network"
+SECCOMP: Final = "seccomp"
+APPARMOR: Final = "apparmor"
+#: The default AppArmor profile. Naming it is not a privilege.
+APPARMOR_PROFILE: Final = "orch-default"
+HOST_USERNS: Final = "host-userns"
+#: Reported with the policies of a node that runs with ``--userns``. Other nodes always allow `HOST_USERNS`.
+USERNS_DEFAULT: Final = "userns-default"
+DEVICE_RULES: Final = "device-rules"
+CAPABILITY: Final = "cap:"
+DEVICE: Final = "device:"
+BIND: Final = "bind:"
+BIND_READ_ONLY: Final = "bind-ro:"
+NETWORK_VOLUMES: Final = "network-volumes"
+#: Words for the node's own namespaces, by their field in NamespaceModes.
+_HOST_NAMESPACES: Final = {
+    "pid": "host-pid",
+    "ipc": "host-ipc",
+    "uts": "host-uts",
+    "cgroup": "host-cgroup",
+    "user": HOST_USERNS,
+}
+#: Capabilities that reach beyond a container's namespaces: to other processes, the kernel, or any file by its handle.
+_LEADING_OUT: Final = frozenset(
+    [
+        "ALL", "AUDIT_CONTROL", "BPF", "CHECKPOINT_RESTORE", "DAC_READ_SEARCH", "MAC_ADMIN", "MAC_OVERRIDE", "PERFMON",
+        "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
+    ]
+)  # fmt: skip
+#: The needs of a network (see `network_needs`) that are also privileges.
+_OF_NETWORKS: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
+_PLAIN: Final = frozenset(
+    [
+        PRIVILEGED,
+        HOST_NETWORK,
+        SECCOMP,
+        APPARMOR,
+        DEVICE_RULES,
+        NETWORK_VOLUMES,
+        *_OF_NETWORKS,
+        *_HOST_NAMESPACES.values(),
+    ]
+)
+#: All policies, for people.
+POLICY_WORDS: Final = ", ".join(
+    [
+        PRIVILEGED,
+        *sorted(_PLAIN - {PRIVILEGED}),
+        f"{CAPABILITY}SYS_ADMIN",
+        f"{DEVICE}/dev/NAME",
+        f"{BIND}/PATH",
+        f"{BIND_READ_ONLY}/PATH",
+    ]
+)
+#: Mount options that reach beyond the named device: to a second device, or to the whole node.
+_UNSAFE_DISK_OPTIONS: Final = (
+    "device=", "journal_dev=", "journal_path=", "logdev=", "rtdev=", "errors=panic", "fatal_errors=panic",
+)  # fmt: skip
+
+
+def wanted_by_task(task: Task) -> tuple[str, ...]:
+    """Returns the privileges that a task's container and networks need."""
+    return wanted(task.spec.container, (need for attachment in task.networks for need in attachment.needs))
+
+
+def wanted(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
+    """What a container on networks with these needs asks for, each once, in order."""
+    words = [need for need in network_needs if need in _OF_NETWORKS]
+    if container.privileges.privileged:
+        words.append(PRIVILEGED)
+    if container.namespaces.network == "host":
+        words.append(HOST_NETWORK)
+    words += [word for field, word in _HOST_NAMESPACES.items() if getattr(container.namespaces, field) == "host"]
+    if container.privileges.seccomp:
+        words.append(SECCOMP)
+    if container.privileges.apparmor not in ("", APPARMOR_PROFILE):
+        words.append(APPARMOR)
+    added = (name.upper().removeprefix("CAP_") for name in container.cap_add)
+    words += [f"{CAPABILITY}{name}" for name in added if name in _LEADING_OUT]
+    if container.device_cgroup_rules:
+        words.append(DEVICE_RULES)
+    words += [_device_privilege(device.host_path) for device in container.devices]
+    words += [
+        bind_privilege(mount.source, read_only=mount.read_only)
+        for mount in container.mounts
+        if mount.type == MountType.MOUNT_TYPE_BIND
+    ]
+    for file_system in filter(None, map(file_system_of, container.mounts)):
+        words += needed_to_mount(file_system)
+    return tuple(dict.fromkeys(words))
+
+
+def needed_to_mount(file_system: FileSystem) -> list[str]:
+    """Returns the policies that a volume's file system needs.
+
+    Types that are not known to be safe need ``privileged``: overlay, proc, devtmpfs and others expose the node.
+    """
+    if file_system.type in NETWORK_TYPES:
+        return [NETWORK_VOLUMES]
+    if file_system.type == "tmpfs":
+        return []
+    is_unsafe = any(option.startswith(_UNSAFE_DISK_OPTIONS) for option in file_system.options)
+    if file_system.type in DISK_TYPES and not is_unsafe:
+        return [_device_privilege(file_system.device)]
+    return [PRIVILEGED]
+
+
+def _device_privilege(path: str) -> str:
+    """A path identifies a device only where containers cannot put a link or a device node of their choice."""
+    path = normal_path(path)
+    return DEVICE + path if is_below(path, "/dev") and not is_below(path, "/dev/shm") else PRIVILEGED  # noqa: S108
+
+
+def bind_privilege(source: str, *, read_only: bool) -> str:
+    """Returns the privilege that a bind mount needs."""
+    return (BIND_READ_ONLY if read_only else BIND) + normal_path(source)
+
+
+def check_policy(word: str) -> str:
+    """Why a word is no policy; empty when it is one."""
+    if word in _PLAIN or (word.startswith(CAPABILITY) and word.removeprefix(CAPABILITY) in _LEADING_OUT):
+        return ""
+    if split_path(word)[1].startswith("/") and word.isprintable():
+        return ""
+    return f"{word!r} is not a valid privilege; known: {POLICY_WORDS}"
+
+
+def split_path(word: str) -> tuple[str, str]:
+    """Splits ``bind:/srv`` into ``bind:`` and ``/srv``. The path is empty for a privilege without one."""
+    kind, colon, path = word.partition(":")
+    return (kind + colon, path) if kind + colon in (DEVICE, BIND, BIND_READ_ONLY) else (word, "")
+
+
+def normalize(word: str) -> str:
+    """Returns a privilege with its path, if it has one, in normal form."""
+    kind, path = split_path(word)
+    return kind + normal_path(path) if path else word
+
+
+def normal_path(path: str) -> str:
+    """Like `posixpath.normpath`, but also collapses two leading slashes."""
+    return posixpath.normpath(path).replace("//", "/")
+
+
+def is_below(path: str, folder: str) -> bool:
+    """Whether a normalized path is `folder` or lies inside it."""
+    return path == folder or path.startswith(folder if folder == "/" else f"{folder}/")

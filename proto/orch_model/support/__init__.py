@@ -1,0 +1,1 @@
+"""Conventions that all processes share: logging, durable files and batching."""

@@ -1,0 +1,1 @@
+"""Go templates and the placeholders that services may use."""

@@ -1,0 +1,148 @@
+"""Placeholders in hostnames, environment values and mounts: ``{{.Task.Slot}}`` and its kin.
+
+The names are Swarm's (docker's documentation of ``service create``, "Create services using templates"). Anything else
+in double braces is left as it is, since it may be meant for the program itself.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from orch_model.modes import slot_of
+from orch_model.templates.go_template import Lookup, TemplateError, Templates
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto.specs_pb2 import ServiceSpec
+
+FACTS: Final = frozenset(
+    {
+        "Node.ID",
+        "Node.Hostname",
+        "Node.Platform.OS",
+        "Node.Platform.Architecture",
+        "Service.ID",
+        "Service.Name",
+        "Task.ID",
+        "Task.Name",
+        "Task.Slot",
+    }
+)
+"""What a placeholder may name, after its dot."""
+#: RFC 1035, section 2.3.4.
+_DNS_LABEL_BYTES: Final = 63
+_ANY = re.compile(r"\{\{.*?\}\}")
+_OURS = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
+_PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
+_LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}\}""")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFacts:
+    """What a template may say about the node."""
+
+    id: str
+    hostname: str
+    os: str = "linux"
+    architecture: str = ""
+
+    @staticmethod
+    def of(node: objects.Node) -> NodeFacts:
+        """As the node says of itself."""
+        platform = node.description.platform
+        return NodeFacts(node.id, node.description.hostname, platform.os, platform.architecture)
+
+
+def has_placeholder(text: str) -> bool:
+    """True when nodes fill something in."""
+    return fill_in(text, "") != text
+
+
+def fill_in(text: str, value: str) -> str:
+    """The text with the same value for every placeholder."""
+    return _fill(text, lambda _kind, _name: value)
+
+
+def _render(text: str, lookup: Lookup) -> str | None:
+    """Renders text that uses our facts and is a valid template as a whole. Returns None for any other text."""
+    try:
+        return Templates(FACTS).render(text, lookup) if _OURS.search(text) else None
+    except TemplateError:
+        return None
+
+
+def _fill(text: str, lookup: Lookup) -> str:
+    """Renders a template, or replaces only the simple placeholders if other braces are the program's own."""
+    if (rendered := _render(text, lookup)) is not None:
+        return rendered
+    text = _LABEL.sub(lambda match: lookup("label", match[1]), text)
+    return _PLACEHOLDER.sub(lambda match: lookup("fact", match[1]) if match[1] in FACTS else match[0], text)
+
+
+def unknown_in(text: str) -> str:
+    """The first placeholder in ``text`` that means a fact and names none; empty if there is none.
+
+    Other words in double braces are the program's own.
+    """
+    if _render(text, lambda _kind, _name: "") is not None:
+        return ""
+    for match in _ANY.finditer(text):
+        known = _PLACEHOLDER.fullmatch(match[0])
+        if _OURS.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
+            return match[0]
+    return ""
+
+
+def inserted_label_bytes(spec: ServiceSpec) -> int:
+    """Returns an upper bound for the label text that `expand` inserts into one task, whichever branches it takes."""
+    container = spec.task.container
+    texts = [container.hostname, *container.env]
+    for mount in container.mounts:
+        texts += [mount.source, mount.target, *mount.volume.driver.options.values()]
+    longest = max((len(value.encode()) for value in spec.annotations.labels.values()), default=0)
+    return longest * sum(text.count(".Service.Labels") for text in texts)
+
+
+def slot_name(task: objects.Task) -> str:
+    """The task's name for people: ``shop_web.1``; the node's id for the slot of a global service."""
+    return f"{task.service_name}.{slot_of(task)}"
+
+
+def task_name(task: objects.Task) -> str:
+    """The task's full name as Swarm builds it: ``shop_web.1.<id>``."""
+    return f"{slot_name(task)}.{task.id}"
+
+
+def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
+    """What placeholders stand for."""
+    return {
+        "Node.ID": node.id,
+        "Node.Hostname": node.hostname,
+        "Node.Platform.OS": node.os,
+        "Node.Platform.Architecture": node.architecture,
+        "Service.ID": task.service_id,
+        "Service.Name": task.service_name,
+        "Task.ID": task.id,
+        "Task.Name": task_name(task),
+        "Task.Slot": str(slot_of(task)),
+    }
+
+
+def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
+    """Replaces the placeholders in ``text`` with the facts of a task and its node."""
+    if "{{" not in text:
+        return text
+    facts = facts_of(task, node)
+    return _fill(text, lambda kind, name: facts[name] if kind == "fact" else task.service_labels.get(name, ""))
+
+
+def hostname_problem(name: str) -> str:
+    """Returns why an expanded host name is too long for the kernel or for DNS, or "" if it fits."""
+    size, limit = len(name.encode()), defaults.HOSTNAME_BYTES
+    if size > limit:
+        shown = name if len(name) <= 2 * limit else f"{name[: 2 * limit]}..."
+        return f"host name '{shown}' is too long ({size} bytes, Linux allows {limit})"
+    if any(len(label) > _DNS_LABEL_BYTES for label in name.split(".")):
+        return f"host name '{name}' is too long ({size} bytes without a dot, DNS allows {_DNS_LABEL_BYTES})"
+    return ""
