@@ -14,7 +14,7 @@ Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 LAST_WORD_WAIT_S = 60.0
 
 
-class Caller:
+class ClientStream:
     """One relay stream. Outputs may be said by several tasks; frames are for one reader."""
 
     def __init__(self, stream: Stream) -> None:

@@ -20,18 +20,18 @@ from pathlib import Path
 from orch_agent.daemon import certificate_renewal
 from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
-from orch_agent.daemon.agent import Places
+from orch_agent.daemon.agent import NodePaths
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import founding_objects
 from orch_agent.daemon.bootstrap_trust import found_trust
-from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, Member, NodeOptions
+from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode, NodeOptions
 from orch_agent.daemon.leave import step_down
-from orch_agent.daemon.manager_process import Beginning
-from orch_agent.daemon.options import Options, read_options
+from orch_agent.daemon.manager_process import ManagerStartup
+from orch_agent.daemon.options import DaemonOptions, read_options
 from orch_agent.daemon.restore import restore_state
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.host import systemd_notify
-from orch_agent.host.membership import Membership, NodeStateFile, new_id
+from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
 from orch_agent.network.data_path import own_address_of, refuse_port
 from orch_agent.rootless import outside
 from orch_agent.rootless.errors import RootlessError
@@ -58,13 +58,13 @@ LOCK_POLL_S = 0.02
 class Orchd:
     """The daemon of one node: what it is in, or is not in yet."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: DaemonOptions) -> None:
         self.hostname = options.hostname
         self._options = options
         self._state = NodeStateFile(options.state_dir)
         self._address_tracker = AddressTracker(options.state_dir)
         self._identities = IdentityStore(options.state_dir)
-        self._places = Places(
+        self._places = NodePaths(
             state_dir=options.state_dir,
             run_dir=options.run_dir,
             runtime_root=options.run_dir / "runtime",
@@ -76,7 +76,7 @@ class Orchd:
             image_marks=options.image_gc,
         )
         self._bootstrap = options.state_dir / "bootstrap.pb"
-        self._member: Member | None = None
+        self._member: ClusterNode | None = None
         #: Why the stored membership or certificate is unusable. The daemon then only answers on its socket.
         self.damage: FailedPrecondition | None = None
         self._group: asyncio.TaskGroup
@@ -91,7 +91,7 @@ class Orchd:
         return self._options.state_dir
 
     @property
-    def member(self) -> Member | None:
+    def member(self) -> ClusterNode | None:
         """The node in its cluster; None while it is in none."""
         return self._member
 
@@ -112,7 +112,7 @@ class Orchd:
                 if membership is not None:
                     # A daemon that died while a cluster was being made goes on with that.
                     await self._enter(
-                        membership, Beginning(bootstrap=self._bootstrap if self._bootstrap.exists() else None)
+                        membership, ManagerStartup(bootstrap=self._bootstrap if self._bootstrap.exists() else None)
                     )
                 await self._until_manager_listens()
                 systemd_notify.notify("READY=1")
@@ -144,7 +144,7 @@ class Orchd:
             write_file(self._bootstrap, changes.SerializeToString())  # the root's key is in it
             self._identities.save(founding.identity)
             self._state.save(membership)
-            member = await self._enter(membership, Beginning(bootstrap=self._bootstrap))
+            member = await self._enter(membership, ManagerStartup(bootstrap=self._bootstrap))
             await member.until_connected("the cluster was made, but its manager did not come up")
             remove_file(self._bootstrap)
             return daemon.InitClusterResponse(
@@ -156,7 +156,7 @@ class Orchd:
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
         """Joins the cluster that a token is for, in the role that it is for.
 
-        A node that rejoins its own cluster (see `Member.may_rejoin`) keeps its id, its tasks and its volumes.
+        A node that rejoins its own cluster (see `ClusterNode.may_rejoin`) keeps its id, its tasks and its volumes.
 
         Raises:
             FailedPrecondition: the node is in another cluster.
@@ -195,7 +195,7 @@ class Orchd:
                 membership = replace(founded, managers=joined.managers)
             self._identities.save(identity)
             self._state.save(membership)
-            member = await self._enter(membership, Beginning(join=str(remote)))
+            member = await self._enter(membership, ManagerStartup(join=str(remote)))
             await member.until_connected("the node has joined, but the cluster's leader does not hear it")
             role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
             return daemon.JoinClusterResponse(node_id=identity.name, role=role)
@@ -266,7 +266,7 @@ class Orchd:
             await member.until_manager_serves("the manager does not go on alone yet")
             return daemon.RecoverClusterResponse(node_id=own.node_id, cluster_id=own.cluster_id)
 
-    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> Membership:
+    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
         """Makes a cluster of one manager, this node, from a backup.
 
         Args:
@@ -282,7 +282,7 @@ class Orchd:
             addresses = self._addresses(request)
             membership = await restore_state(backup, self._options.state_dir, addresses)
             self._state.save(membership)
-            member = await self._enter(membership, Beginning())
+            member = await self._enter(membership, ManagerStartup())
             await member.until_connected("the backup was read, but the manager did not come up")
             return membership
 
@@ -295,7 +295,7 @@ class Orchd:
         self._is_powering_down = True
         self._stopping.set()
 
-    async def _stop(self, member: Member) -> None:
+    async def _stop(self, member: ClusterNode) -> None:
         if self.remove_everything:
             await member.take_down()
         elif self._is_powering_down or await asyncio.to_thread(is_host_shutting_down):
@@ -311,7 +311,7 @@ class Orchd:
                 return
             await asyncio.sleep(READY_POLL_S)
 
-    def _load_membership(self) -> Membership | None:
+    def _load_membership(self) -> NodeMembership | None:
         try:
             return self._state.load_verified(self._identities)
         except FailedPrecondition as error:
@@ -325,7 +325,7 @@ class Orchd:
         self._identities.forget()
         remove_file(self._bootstrap)
 
-    def _join_command(self, token: str, membership: Membership) -> str:
+    def _join_command(self, token: str, membership: NodeMembership) -> str:
         """What brings another node into the cluster; empty where nothing can."""
         if self._options.slirp_socket is not None:
             return ""
@@ -338,18 +338,18 @@ class Orchd:
             if member and not is_busy and self._address_tracker.updated(member.membership) != member.membership:
                 async with self._membership_change:
                     await member.stop()
-                    await self._enter(member.membership, Beginning())
+                    await self._enter(member.membership, ManagerStartup())
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), defaults.ADDRESS_CHECK_INTERVAL_MS / 1000)
 
-    async def _enter(self, membership: Membership, beginning: Beginning) -> Member:
+    async def _enter(self, membership: NodeMembership, beginning: ManagerStartup) -> ClusterNode:
         options = self._options
         previous, membership = membership, self._address_tracker.updated(membership)
         if membership != previous:
             log.info("node.address_changed", advertise=membership.host, data_path=membership.data_path_address)
             with contextlib.suppress(OSError):  # on a full disk, the next start finds the same address again
                 self._state.save(membership)
-        self._member = Member(
+        self._member = ClusterNode(
             membership,
             identities=self._identities,
             places=self._places,
@@ -367,7 +367,7 @@ class Orchd:
         await self._member.start(beginning)
         return self._member
 
-    def _in_cluster(self, what: str) -> Member:
+    def _in_cluster(self, what: str) -> ClusterNode:
         if self.damage is not None:
             raise self.damage
         if self._member is None:

@@ -10,7 +10,7 @@ from orch_agent.errors import LinkRefused
 from orch_agent.packet_client import PacketLink
 from orch_runtime import protocol
 from orch_runtime.config import compile_config
-from orch_runtime.errors import InvalidConfig, NotFound
+from orch_runtime.errors import ContainerNotFound, InvalidConfig
 from orch_runtime.plan import LimitsPlan, LogOptions, OverlayRootfs
 
 EXEC_SPARE_S = 10.0
@@ -28,21 +28,18 @@ class ContainerExit:
 
 @dataclass(frozen=True, slots=True)
 class ContainerView:
-    """A container as the runtime has it.
-
-    Attributes:
-        exit: None while it runs.
-        paused: it is frozen.
-        warnings: what was asked for and this host cannot do.
-        being_made: its start is under way; should it fail, the runtime forgets it and tells only who asked for it.
-    """
+    """A container as the runtime has it."""
 
     id: str
     pid: int
     started_at_unix_ms: int
+    #: None while it runs.
     exit: ContainerExit | None
+    #: Its start is under way; should it fail, the runtime forgets it and tells only who asked for it.
     being_made: bool = False
+    #: It is frozen.
     paused: bool = False
+    #: What was asked for and this host cannot do.
     warnings: tuple[str, ...] = ()
 
 
@@ -105,7 +102,7 @@ class Runtime:
         try:
             await self.link.call(protocol.OP_DELETE, {"id": container_id, "force": True}, repeat=True)
         except LinkRefused as error:
-            if error.kind != NotFound.kind:
+            if error.kind != ContainerNotFound.kind:
                 raise
 
     async def delete_now(self, container_id: str) -> None:

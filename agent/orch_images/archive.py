@@ -20,13 +20,13 @@ from orch_images.layers.store import LayerStore
 from orch_images.limits import ArchiveLimits, UnpackLimits
 from orch_images.model import read_config
 from orch_images.tar.compression import opened
-from orch_images.tar.reader import EntryKind, TarStream
+from orch_images.tar.reader import TarEntryKind, TarStream
 
 _FULL_NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
 _LINKS_MAX = 8
+#: In an archive for another node: digests of the manifest and indexes that registries know the image by.
 ORIGIN_MEMBER = "origin.json"
-"""In an archive for another node: digests of the manifest and indexes that registries know the image by."""
 ORIGIN_DOCUMENTS_MAX = 16
 
 
@@ -37,8 +37,8 @@ class LoadedImage:
     config_raw: bytes
     manifest_raw: bytes
     references: tuple[reference.Reference, ...]
+    #: What registries know it by, if another node sent it (`origin`).
     documents: tuple[bytes, ...] = ()
-    """What registries know it by, if another node sent it (`origin`)."""
 
 
 def load(
@@ -66,8 +66,8 @@ def load(
 @dataclass(frozen=True, slots=True)
 class _LayerBlob:
     member: str
+    #: Digest of the bytes as archived; None where only the config's diffID names the layer.
     digest: str | None
-    """Digest of the bytes as archived; None where only the config's diffID names the layer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,7 +245,7 @@ class _Members:
     def _spool(self, entries: TarStream) -> None:
         for entry in entries:
             name = _joined("", entry.name)
-            if entry.kind is EntryKind.FILE:
+            if entry.kind is TarEntryKind.FILE:
                 offset = self._file.tell()
                 files.require_room(self._file.fileno(), entry.size)
                 for position, data in entries.chunks(entry):
@@ -253,10 +253,10 @@ class _Members:
                     self._file.write(data)
                 self._file.truncate(self._file.seek(offset + entry.size))
                 self._places[name] = (offset, entry.size)
-            elif entry.kind is EntryKind.SYMLINK:
+            elif entry.kind is TarEntryKind.SYMLINK:
                 # Older `docker save` writes a layer that occurs twice as a link to its first copy.
                 self._links[name] = _joined(name, entry.target)
-            elif entry.kind is EntryKind.HARD_LINK:
+            elif entry.kind is TarEntryKind.HARD_LINK:
                 self._links[name] = _joined("", entry.target)
 
     def open(self, name: str) -> _Region:

@@ -41,8 +41,8 @@ Write = Callable[[bytes], object]
 @dataclass(frozen=True, slots=True)
 class _Saved:
     image: ImageInfo
+    #: The name in the archive; empty: saved by its id.
     tag: str
-    """The name in the archive; empty: saved by its id."""
 
 
 class Saving:

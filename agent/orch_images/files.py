@@ -11,10 +11,10 @@ from pathlib import Path
 
 from orch_images.errors import DiskFull
 
+#: Left free by images, or a hundredth of a smaller disk.
 RESERVE_BYTES = 512 * 1024 * 1024
-"""Left free by images, or a hundredth of a smaller disk."""
+#: After how much that is written whoever unpacks looks again.
 ROOM_CHECK_BYTES = 128 * 1024 * 1024
-"""After how much that is written whoever unpacks looks again."""
 _BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own (stat(2))
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syncfs.argtypes = (ctypes.c_int,)

@@ -10,55 +10,55 @@ GIBIBYTE = 1024 * MEBIBYTE
 class UnpackLimits:
     """Bounds for one layer; the defaults are a generous multiple of the largest public images."""
 
+    #: Entries of one layer. The largest public layers hold about 300,000; each entry costs an inode.
     entries: int = 1_000_000
-    """Entries of one layer. The largest public layers hold about 300,000; each entry costs an inode."""
 
+    #: Bytes of one layer after decompression.
     unpacked_bytes: int = 64 * GIBIBYTE
-    """Bytes of one layer after decompression."""
 
+    #: Bytes of a layer together with all layers below it.
     image_bytes: int = 128 * GIBIBYTE
-    """Bytes of a layer together with all layers below it."""
 
+    #: Length of one path, the kernel's PATH_MAX.
     path_bytes: int = 4096
-    """Length of one path, the kernel's PATH_MAX."""
 
+    #: Components of one path; keeps the directory walk and the clean-up shallow.
     path_depth: int = 255
-    """Components of one path; keeps the directory walk and the clean-up shallow."""
 
+    #: One pax or GNU long-name header; held in memory.
     extended_header_bytes: int = 1 * MEBIBYTE
-    """One pax or GNU long-name header; held in memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveLimits:
     """Bounds for a whole archive of images."""
 
+    #: Bytes of the outer tar after decompression.
     unpacked_bytes: int = 256 * GIBIBYTE
-    """Bytes of the outer tar after decompression."""
 
+    #: Files in the outer tar; each is held as one entry of a table in memory.
     members: int = 100_000
-    """Files in the outer tar; each is held as one entry of a table in memory."""
 
+    #: Images in one archive.
     images: int = 1_000
-    """Images in one archive."""
 
+    #: Layers of one image; the kernel's overlay takes 500 lower directories.
     layers: int = 500
-    """Layers of one image; the kernel's overlay takes 500 lower directories."""
 
+    #: One JSON document (manifest, config, index), the distribution specification's advice for manifests.
     document_bytes: int = 4 * MEBIBYTE
-    """One JSON document (manifest, config, index), the distribution specification's advice for manifests."""
 
+    #: Indexes and manifests that are read to find the image for one platform.
     index_documents: int = 64
-    """Indexes and manifests that are read to find the image for one platform."""
 
 
 DEFAULT_UNPACK_LIMITS = UnpackLimits()
 DEFAULT_ARCHIVE_LIMITS = ArchiveLimits()
+#: Memory an xz stream may ask for; `xz -9` needs 65 MiB to decompress.
 XZ_MEMORY_BYTES = 256 * MEBIBYTE
-"""Memory an xz stream may ask for; `xz -9` needs 65 MiB to decompress."""
+#: Largest window of a zstd stream, as written by `zstd --long=29`.
 ZSTD_WINDOW_BYTES = 512 * MEBIBYTE
-"""Largest window of a zstd stream, as written by `zstd --long=29`."""
+#: How many times its size compressed data may expand. Ordinary files reach about 10; gzip of zeros reaches 1,000.
 EXPANSION_RATIO = 200
-"""How many times its size compressed data may expand. Ordinary files reach about 10; gzip of zeros reaches 1,000."""
+#: Output allowed on top of the ratio, for layers with preallocated files such as an empty database.
 EXPANSION_ALLOWANCE_BYTES = 1 * GIBIBYTE
-"""Output allowed on top of the ratio, for layers with preallocated files such as an empty database."""

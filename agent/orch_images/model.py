@@ -20,8 +20,8 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 class HealthCheck:
     """An image's health check; None leaves a time at the default of who runs it."""
 
+    #: `("CMD", arg...)`, `("CMD-SHELL", line)`, or `("NONE",)` to switch an inherited check off.
     test: tuple[str, ...]
-    """`("CMD", arg...)`, `("CMD-SHELL", line)`, or `("NONE",)` to switch an inherited check off."""
     interval_s: float | None = None
     timeout_s: float | None = None
     start_period_s: float | None = None
@@ -48,8 +48,8 @@ class ImageConfig:
     os: str = "linux"
     variant: str = ""
     author: str = ""
+    #: Instructions for builds that begin from this image (docker's ONBUILD).
     on_build: tuple[str, ...] = ()
-    """Instructions for builds that begin from this image (docker's ONBUILD)."""
 
     @property
     def platform(self) -> ImagePlatform:
@@ -66,21 +66,21 @@ class ImageConfig:
 class ImageInfo:
     """One image of this node."""
 
+    #: Digest of its config document, `sha256:...`.
     id: str
-    """Digest of its config document, `sha256:...`."""
+    #: Names in the short form (`web:latest`), sorted; empty for an image that lost its name.
     references: tuple[str, ...]
-    """Names in the short form (`web:latest`), sorted; empty for an image that lost its name."""
     config: ImageConfig
+    #: Digests of the uncompressed layers, lowest first.
     diff_ids: tuple[str, ...]
-    """Digests of the uncompressed layers, lowest first."""
+    #: Names of the stacks of layers, lowest first: what layers are shared by.
     chain_ids: tuple[str, ...]
-    """Names of the stacks of layers, lowest first: what layers are shared by."""
+    #: Bytes of the files in all its layers, shared ones included.
     size_bytes: int
-    """Bytes of the files in all its layers, shared ones included."""
+    #: RFC 3339 time from the config; empty when it has none.
     created: str
-    """RFC 3339 time from the config; empty when it has none."""
+    #: Digest of the manifest it was loaded by; empty for images built or imported here.
     manifest_digest: str = ""
-    """Digest of the manifest it was loaded by; empty for images built or imported here."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,22 +13,22 @@ from pathlib import Path
 
 from orch_model.support.state_files import write_file
 
+#: Remembered steps; the least recently used go first, and their layers with them.
 STEPS_MAX = 1000
-"""Remembered steps; the least recently used go first, and their layers with them."""
+#: Of the layers that no image has; the node looks each minute.
 STEP_BYTES_MAX = 10 * 1024**3
-"""Of the layers that no image has; the node looks each minute."""
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class CachedStep:
     """What a step gave: the stack of layers after it, and the layer it added, if any."""
 
     chain_id: str
+    #: Empty if the step changed no file; the stack is then its parent's.
     diff_id: str
-    """Empty if the step changed no file; the stack is then its parent's."""
+    #: When it was done, RFC 3339; a build from the cache gives the same image, down to its times.
     created: str
-    """When it was done, RFC 3339; a build from the cache gives the same image, down to its times."""
 
 
 class StepCache:
@@ -42,7 +42,7 @@ class StepCache:
         """Keep the table in the existing folder `root`."""
         self._root = root
 
-    def get(self, key: str, used_ns: int) -> Step | None:
+    def get(self, key: str, used_ns: int) -> CachedStep | None:
         """What the step `key` gave, if it is remembered; notes that it is used."""
         path = self._path(key)
         step = _read(path)
@@ -50,7 +50,7 @@ class StepCache:
             _note_use(path, used_ns)
         return step
 
-    def put(self, key: str, step: Step, used_ns: int) -> None:
+    def put(self, key: str, step: CachedStep, used_ns: int) -> None:
         """Remember a step, forgetting the least recently used beyond the bound."""
         path = self._path(key)
         write_file(path, json.dumps(asdict(step)).encode(), durable=False)
@@ -75,7 +75,7 @@ class StepCache:
             if total > bytes_max:
                 path.unlink(missing_ok=True)
 
-    def records(self) -> Iterator[Step]:
+    def records(self) -> Iterator[CachedStep]:
         """All remembered steps."""
         for path in self._paths():
             step = _read(path)
@@ -101,10 +101,10 @@ class StepCache:
         return self._root / key
 
 
-def _read(path: Path) -> Step | None:
+def _read(path: Path) -> CachedStep | None:
     """A step's file; an unreadable one is as good as none, as the step can be done again."""
     try:
-        return Step(**json.loads(path.read_bytes()))
+        return CachedStep(**json.loads(path.read_bytes()))
     except (FileNotFoundError, ValueError, TypeError):
         return None
 

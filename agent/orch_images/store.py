@@ -54,7 +54,7 @@ _REPAIR = "pull, load or build the image again"
 
 
 @dataclass(frozen=True, slots=True)
-class Removal:
+class RemovalResult:
     """What `ImageStore.remove` did."""
 
     untagged: tuple[str, ...]
@@ -362,7 +362,7 @@ class ImageStore:
 
     # ---- removing -------------------------------------------------------------------------------
 
-    def remove(self, name_or_id: str, *, in_use: Collection[str], force: bool = False) -> Removal:
+    def remove(self, name_or_id: str, *, in_use: Collection[str], force: bool = False) -> RemovalResult:
         """Remove a name; with the last one, the image and the layers that nothing else needs.
 
         `in_use` are the ids of images that tasks run from. They are never deleted; with `force` such an image only
@@ -393,7 +393,7 @@ class ImageStore:
             table = table.without_image(entry.id) if deleted else table.without_names(going)
             index.write(self._table, table, durable=self._durable)
         freed_bytes = self.collect_garbage() if deleted else 0
-        return Removal(_familiar(going), entry.id if deleted else None, freed_bytes)
+        return RemovalResult(_familiar(going), entry.id if deleted else None, freed_bytes)
 
     def collect_garbage(self) -> int:
         """Remove leftovers and layers that neither an image nor the build cache needs; returns freed bytes.

@@ -29,7 +29,7 @@ class InvalidRequest(NetworkFailure):
     kind = "invalid"
 
 
-class NotFound(NetworkFailure):
+class UnknownObject(NetworkFailure):
     """Raised when a request names a network, service or task that is not wanted on this node."""
 
     kind = "not_found"
@@ -41,26 +41,23 @@ class Conflict(NetworkFailure):
     kind = "conflict"
 
 
-class LimitExceeded(NetworkFailure):
+class NetworkLimitExceeded(NetworkFailure):
     """Raised when a bound of this node is reached; the message names the bound."""
 
     kind = "limit"
 
 
 class KernelError(NetworkFailure):
-    """Raised at the kernel seam: a system call or a netlink request was refused.
-
-    Attributes:
-        call: what was asked, in words ("create veth t1f2e3d…").
-        number: the errno.
-        reason: the kernel's extended message, or the errno's text.
-    """
+    """Raised at the kernel seam: a system call or a netlink request was refused."""
 
     kind = "kernel"
 
     def __init__(self, call: str, number: int, detail: str = "") -> None:
+        #: What was asked, in words ("create veth t1f2e3d…").
         self.call = call
+        #: The errno.
         self.number = number
+        #: The kernel's extended message, or the errno's text.
         self.reason = detail or os.strerror(number)
         symbol = errno.errorcode.get(number, str(number))
         super().__init__(f"{call}: {self.reason} [{symbol}]")
@@ -72,7 +69,7 @@ class ConnectionLost(NetworkFailure):
     kind = "connection_lost"
 
 
+#: Failures that a client rebuilds from the ``kind`` of an answer (a KernelError arrives as NetworkFailure).
 BY_KIND: dict[str, type[NetworkFailure]] = {
-    failure.kind: failure for failure in (InvalidRequest, NotFound, Conflict, LimitExceeded, ConnectionLost)
+    failure.kind: failure for failure in (InvalidRequest, UnknownObject, Conflict, NetworkLimitExceeded, ConnectionLost)
 }
-"""Failures that a client rebuilds from the ``kind`` of an answer (a KernelError arrives as NetworkFailure)."""

@@ -29,7 +29,7 @@ from orch_network.keeper_store import KeeperStore
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
 from orch_network.server.control import ControlServer, bind_control_socket
-from orch_network.server.engine import Engine, Places
+from orch_network.server.engine import NetworkController, NetworkPaths
 from orch_network.server.operations import make_operations
 from orch_network.server.reconcile import Patrol, Repair, reconcile, remove_everything, repair_node_tables, restore
 from orch_network.store import WantedStore
@@ -40,7 +40,7 @@ _USAGE = "usage: python -I -m orch_network.netd --root ROOT --node NAME [--resol
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class NetworkOptions:
     """The command line."""
 
     root: str
@@ -48,7 +48,7 @@ class Options:
     resolv_conf: str = "/etc/resolv.conf"
 
 
-def parse_options(arguments: Sequence[str]) -> Options:
+def parse_options(arguments: Sequence[str]) -> NetworkOptions:
     """Read the command line (by hand: argparse would cost more memory than the DNS codec)."""
     values = {"--root": "", "--node": "", "--resolv-conf": "/etc/resolv.conf"}
     rest = list(arguments)
@@ -59,13 +59,13 @@ def parse_options(arguments: Sequence[str]) -> Options:
         values[key] = rest.pop(0)
     if not values["--root"] or not values["--node"]:
         raise InvalidRequest(f"--root and --node are needed; {_USAGE}")
-    return Options(os.path.abspath(values["--root"]), values["--node"], values["--resolv-conf"])
+    return NetworkOptions(os.path.abspath(values["--root"]), values["--node"], values["--resolv-conf"])
 
 
 class Netd:
     """The process: puts the parts together and runs the loop."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: NetworkOptions) -> None:
         self._options = options
         self._counters = Counters()
         self._remove = False
@@ -76,8 +76,8 @@ class Netd:
         kept = self._keeper.receive_all()
         store = WantedStore(f"{options.root}/wanted", self._on_bad_file)
         resolver = Resolver(self.loop, Upstream(self.loop, options.resolv_conf), self._counters)
-        self.engine = Engine(
-            places=Places(options.root),
+        self.engine = NetworkController(
+            places=NetworkPaths(options.root),
             loop=self.loop,
             store=store,
             keeper=self._keeper,

@@ -257,8 +257,8 @@ class _Known(Generic[T]):
 
     def __init__(self, examine: Callable[[object, str], T]) -> None:
         self._examine = examine
+        #: By how they came, in a form that keeps types apart.
         self._values: dict[bytes, T] = {}
-        """By how they came, in a form that keeps types apart."""
 
     def read(self, value: object, where: str) -> T:
         """The value; ``where`` is for errors."""

@@ -38,8 +38,8 @@ class WantedStore:
         self._folder = folder
         self._path = f"{folder}/journal"
         self._on_bad_line = on_bad_line
+        #: Where the line of each object is: offset and length, without the line's end.
         self._lines: dict[str, tuple[int, int]] = {}
-        """Where the line of each object is: offset and length, without the line's end."""
         self._live_bytes = 0
         os.makedirs(folder, mode=0o700, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)

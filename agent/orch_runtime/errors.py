@@ -59,13 +59,13 @@ class KernelError(RuntimeFailure):
         return {"call": self.call, "errno": self.number, "path": self.path}
 
 
-class NotFound(RuntimeFailure):
+class ContainerNotFound(RuntimeFailure):
     """No container of that id is known."""
 
     kind = "not_found"
 
 
-class AlreadyExists(RuntimeFailure):
+class ContainerExists(RuntimeFailure):
     """The id belongs to a container made from another plan."""
 
     kind = "already_exists"
@@ -91,7 +91,7 @@ class StartFailed(RuntimeFailure):
         return {"exit_code": self.exit_code}
 
 
-class Refused(RuntimeFailure):
+class SupervisorRefused(RuntimeFailure):
     """The supervisor refuses the request at this time."""
 
     kind = "refused"
@@ -109,7 +109,7 @@ class Unavailable(RuntimeFailure):
     kind = "unavailable"
 
 
-class Internal(RuntimeFailure):
+class InternalRuntimeError(RuntimeFailure):
     """A defect of the runtime; the supervisor's log has the traceback."""
 
     kind = "internal"
@@ -122,7 +122,8 @@ def _integer(value: object, otherwise: int) -> int:
 def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFailure:
     """Rebuild the error that the other side of the socket raised."""
     simple: dict[str, type[RuntimeFailure]] = {
-        cls.kind: cls for cls in (NotFound, AlreadyExists, WrongState, Refused, ProtocolFailure, Unavailable)
+        cls.kind: cls
+        for cls in (ContainerNotFound, ContainerExists, WrongState, SupervisorRefused, ProtocolFailure, Unavailable)
     }
     if kind == StartFailed.kind:
         return StartFailed(message, _integer(details.get("exit_code"), 126))
@@ -135,4 +136,4 @@ def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFai
         )
         failure.args = (message,)
         return failure
-    return simple.get(kind, Internal)(message)
+    return simple.get(kind, InternalRuntimeError)(message)

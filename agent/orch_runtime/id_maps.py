@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 
-from orch_runtime.errors import KernelError, Refused
+from orch_runtime.errors import KernelError, SupervisorRefused
 from orch_runtime.kernel import process as kernel
 from orch_runtime.values import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.config.reader import Reader
+    from orch_runtime.config.reader import ConfigReader
 
 _HIGHEST = (1 << 32) - 1
 _MOST_LINES = 340  # user_namespaces(7)
@@ -25,7 +25,7 @@ class IdMap:
     size: int
 
 
-def read_id_maps(reader: Reader, key: str) -> tuple[IdMap, ...]:
+def read_id_maps(reader: ConfigReader, key: str) -> tuple[IdMap, ...]:
     """Read `uidMappings` or `gidMappings`."""
     found = []
     for entry in reader.readers(key, _MOST_LINES):
@@ -39,12 +39,14 @@ def outside_id(maps: tuple[IdMap, ...], inside: int) -> int:
     """Return the id outside of a user namespace that stands for one inside.
 
     Raises:
-        Refused: none does.
+        SupervisorRefused: none does.
     """
     for entry in maps:
         if 0 <= inside - entry.inside < entry.size:
             return entry.outside + inside - entry.inside
-    raise Refused(f"id {inside} is not mapped in this container's user namespace: add it to linux.uidMappings")
+    raise SupervisorRefused(
+        f"id {inside} is not mapped in this container's user namespace: add it to linux.uidMappings"
+    )
 
 
 def default_maps(file: str) -> tuple[IdMap, ...]:
@@ -84,7 +86,7 @@ def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
         child = os.posix_spawnp(program, words, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, writer, 2)])
     except OSError as error:
         os.close(reader)
-        raise Refused(
+        raise SupervisorRefused(
             f"{program}: {error.strerror}: a user other than root needs it to map more than itself; install uidmap"
         ) from error
     finally:
@@ -93,7 +95,9 @@ def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
     os.close(reader)
     _, status = os.waitpid(child, 0)
     if status:
-        raise Refused(f"{said or program + ' failed'}: see that the ids are this user's in /etc/subuid and /etc/subgid")
+        raise SupervisorRefused(
+            f"{said or program + ' failed'}: see that the ids are this user's in /etc/subuid and /etc/subgid"
+        )
 
 
 def write_maps(pid: int, uid_maps: tuple[IdMap, ...], gid_maps: tuple[IdMap, ...]) -> None:
@@ -101,7 +105,7 @@ def write_maps(pid: int, uid_maps: tuple[IdMap, ...], gid_maps: tuple[IdMap, ...
 
     Raises:
         KernelError: the kernel refuses them.
-        Refused: an ordinary user's helpers refuse them, or are missing.
+        SupervisorRefused: an ordinary user's helpers refuse them, or are missing.
     """
     for file, program, maps, own in (
         ("uid_map", "newuidmap", uid_maps, os.geteuid()),

@@ -31,22 +31,19 @@ DEFAULT: Final = "default"
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """A cluster and who we are there.
+    """A cluster and who we are there."""
 
-    Attributes:
-        name: of the context.
-        endpoints: ``host:port`` of managers, tried in order.
-        certificate: of the user, PEM.
-        key: its private key, PEM.
-        roots: the roots to trust, PEM.
-        description: for people.
-    """
-
+    #: Of the context.
     name: str
+    #: ``host:port`` of managers, tried in order.
     endpoints: tuple[str, ...]
+    #: Of the user, PEM.
     certificate: str
+    #: Its private key, PEM.
     key: str = field(repr=False)
+    #: The roots to trust, PEM.
     roots: str
+    #: For people.
     description: str = ""
 
     def to_json(self) -> str:

@@ -16,14 +16,11 @@ Run = Callable[[argparse.Namespace], "int | Coroutine[Any, Any, int]"]
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    """A command: its arguments and its work.
-
-    Attributes:
-        ordered: options come first; what stands after the first name is another program's, options too.
-    """
+    """A command: its arguments and its work."""
 
     configure: Callable[[argparse.ArgumentParser], None]
     run: Run
+    #: Options come first; what stands after the first name is another program's, options too.
     ordered: bool = False
 
 

@@ -17,16 +17,16 @@ from orch_compose.paths import rebase_service
 from orch_compose.syntax.budget import Budget, node_size
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null
 from orch_compose.syntax.report import Report, nearest
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 
+#: Another file as it is checked, by its path; where it is asked for, for errors. None: a problem was reported.
 Read = Callable[[str, Mark, str], MapNode | None]
-"""Another file as it is checked, by its path; where it is asked for, for errors. None: a problem was reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class _File:
+    #: Empty for the file that is loaded.
     path: str
-    """Empty for the file that is loaded."""
     folder: str
     services: MapNode
 
@@ -54,7 +54,7 @@ class Extending:
         services = root.entries.get("services")
         if not isinstance(services, MapNode):
             return root
-        imported = View(included, "", self._report).view("services").node.entries
+        imported = MappingView(included, "", self._report).view("services").node.entries
         file = _File("", self._folder, replace(services, entries={**imported, **services.entries}))
         self._resolved.clear()
         entries = {

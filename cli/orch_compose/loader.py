@@ -19,14 +19,23 @@ from orch_compose.syntax.encoding import replace_invalid
 from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
 from orch_compose.syntax.report import ComposeError, Problem, Report, nearest
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 
 if TYPE_CHECKING:
     from orch_cli.build.request import Build
     from orch_compose.project import ReadFile
     from orch_proto.specs_pb2 import StackSpec
 
-__all__ = ["LoadedStack", "Model", "Options", "SourceFile", "build_stack", "load_model", "load_stack", "read_from_disk"]
+__all__ = [
+    "LoadOptions",
+    "LoadedStack",
+    "Model",
+    "SourceFile",
+    "build_stack",
+    "load_model",
+    "load_stack",
+    "read_from_disk",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +63,7 @@ class LoadedStack:
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class LoadOptions:
     """How a stack is loaded.
 
     Args:
@@ -78,7 +87,7 @@ def read_from_disk(path: str, limit: int) -> bytes:
         return stream.read(limit + 1)
 
 
-def load_model(files: Sequence[SourceFile], options: Options, read_file: ReadFile = read_from_disk) -> Model:
+def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> Model:
     """Reads, interpolates, checks and merges the files.
 
     Raises:
@@ -98,7 +107,7 @@ def load_model(files: Sequence[SourceFile], options: Options, read_file: ReadFil
     return Model(name, merged, options.folder, variables, tuple(report.warnings), name_source)
 
 
-def load_stack(files: Sequence[SourceFile], options: Options, read_file: ReadFile = read_from_disk) -> LoadedStack:
+def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:
     """Loads a stack from its files.
 
     Raises:
@@ -125,7 +134,7 @@ def build_stack(
     from orch_proto.specs_pb2 import StackSpec
 
     report = Report(warnings=list(model.warnings))
-    root = View(model.root, "", report)
+    root = MappingView(model.root, "", report)
     project = projects.Project(model.name, model.folder, model.variables, read_file, report, check_only=check_only)
     networks = projects.read_networks(root, project)
     volumes = projects.read_volumes(root, project)
@@ -177,7 +186,7 @@ def _check_names(spec: StackSpec, report: Report) -> None:
 
 
 def _stack_name(
-    roots: list[MapNode], first_file: str, options: Options, variables: Mapping[str, str], report: Report
+    roots: list[MapNode], first_file: str, options: LoadOptions, variables: Mapping[str, str], report: Report
 ) -> tuple[str, NameSource]:
     mark: Mark | None = None
     written = ""
@@ -203,7 +212,7 @@ def _stack_name(
 
 def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:
     """The file without the services whose profiles are not active; says once which were left out."""
-    top = View(root, "", report)
+    top = MappingView(root, "", report)
     services = top.view("services").node
     if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
         top.warn("services", "there are no services", "only secrets and configs are created, as in Swarm")
@@ -223,7 +232,7 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
                 "add image: name:tag",
             )
             continue
-        wanted = View(node, f"services.{key}", report).unique_words("profiles")
+        wanted = MappingView(node, f"services.{key}", report).unique_words("profiles")
         known.update(wanted)
         if not wanted or "*" in profiles or profiles & set(wanted):
             kept[key] = node

@@ -12,7 +12,7 @@ from typing import Final
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.report import Report
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_model import volume_drivers
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, HOST, NONE
 from orch_model.network.options import ENCRYPTED_OPTION, MTU_OPTION
@@ -82,7 +82,7 @@ class Project:
         return {**own, NAMESPACE_LABEL: self.stack}
 
 
-def _item(view: View, key: str, stack: str, *, placeholders: bool = False) -> Item:
+def _item(view: MappingView, key: str, stack: str, *, placeholders: bool = False) -> Item:
     """Name and ownership of one top-level object; with ``placeholders`` each node may fill in a part of the name."""
     external = view.get("external")
     name = view.text("name")
@@ -106,7 +106,7 @@ def _item(view: View, key: str, stack: str, *, placeholders: bool = False) -> It
     return Item(full, is_external, view.label_pairs("labels"))
 
 
-def _reject_with_external(view: View, item: Item, keys: tuple[str, ...]) -> None:
+def _reject_with_external(view: MappingView, item: Item, keys: tuple[str, ...]) -> None:
     for key in keys:
         if item.external and view.has(key):
             view.error(
@@ -117,7 +117,7 @@ def _reject_with_external(view: View, item: Item, keys: tuple[str, ...]) -> None
             )
 
 
-def _warn_if_set(view: View, keys: tuple[str, ...]) -> None:
+def _warn_if_set(view: MappingView, keys: tuple[str, ...]) -> None:
     """Names the settings of an external object that Swarm ignores."""
     for key in filter(view.has, keys):
         view.warn(key, "has no effect together with external", "an external object is used as it is")
@@ -126,19 +126,19 @@ def _warn_if_set(view: View, keys: tuple[str, ...]) -> None:
 # ---- networks ----------------------------------------------------------------------------------------
 
 
-def read_networks(root: View, project: Project) -> dict[str, NetworkSpec]:
+def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]:
     """The networks of the file by key (external ones too, with their name alone)."""
     specs = {}
     tables = dict(root.named("networks"))
     if DEFAULT_NETWORK not in tables:
-        tables[DEFAULT_NETWORK] = View(None, f"networks.{DEFAULT_NETWORK}", project.report)
+        tables[DEFAULT_NETWORK] = MappingView(None, f"networks.{DEFAULT_NETWORK}", project.report)
     used = {DEFAULT_NETWORK}
     for _, service in root.named("services"):
         used.update([*dict(service.named("networks")), *service.words("network_mode")])
     for key, table in tables.items():
         # Swarm never creates an unused network, so mistakes in one are only warnings.
         is_used = key in used or table.text("name") in used or f"{project.stack}_{key}" in used
-        view = table if is_used else View(table.node, table.path, Report())
+        view = table if is_used else MappingView(table.node, table.path, Report())
         item = _item(view, key, project.stack)
         spec = _network_spec(view, item, project)
         subnets = frozenset(6 if ":" in pool.subnet else 4 for pool in spec.ipam.pools if pool.subnet)
@@ -150,7 +150,7 @@ def read_networks(root: View, project: Project) -> dict[str, NetworkSpec]:
     return specs
 
 
-def _network_spec(view: View, item: Item, project: Project) -> NetworkSpec:
+def _network_spec(view: MappingView, item: Item, project: Project) -> NetworkSpec:
     if item.external:
         _warn_if_set(view, ("driver_opts", "ipam", "internal", "labels"))
         return NetworkSpec(annotations=Annotations(name=item.name))
@@ -184,7 +184,7 @@ def _network_spec(view: View, item: Item, project: Project) -> NetworkSpec:
     return spec
 
 
-def _families(view: View, spec: NetworkSpec) -> None:
+def _families(view: MappingView, spec: NetworkSpec) -> None:
     """IPv4 unless it is switched off; IPv6 where it is asked for, if only by a subnet."""
     subnets = {6 if ":" in pool.subnet else 4: pool.subnet for pool in spec.ipam.pools if pool.subnet}
     wanted = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
@@ -198,7 +198,7 @@ def _families(view: View, spec: NetworkSpec) -> None:
         view.error("enable_ipv4", "cannot be switched off alone", "the network has no IPv6", "add enable_ipv6: true")
 
 
-def _driver_options(view: View, spec: NetworkSpec) -> None:
+def _driver_options(view: MappingView, spec: NetworkSpec) -> None:
     options = view.view("driver_opts")
     for name in options.node.entries:
         if name in ("mtu", MTU_OPTION):
@@ -212,7 +212,7 @@ def _driver_options(view: View, spec: NetworkSpec) -> None:
             options.warn(name, "has no effect", f"overlay networks have mtu, encrypted and {CLOUD_METADATA}")
 
 
-def _ipam(view: View, spec: NetworkSpec) -> None:
+def _ipam(view: MappingView, spec: NetworkSpec) -> None:
     driver = view.text("driver")
     if driver not in (None, "default"):
         view.error(
@@ -223,7 +223,7 @@ def _ipam(view: View, spec: NetworkSpec) -> None:
         )
     pools = []
     for node, path in view.items("config"):
-        pool = View(node, path, view.report)
+        pool = MappingView(node, path, view.report)
         pools.append(
             IpamPool(
                 subnet=_network_text(pool, "subnet"),
@@ -239,7 +239,7 @@ def _ipam(view: View, spec: NetworkSpec) -> None:
         spec.ipam.CopyFrom(Ipam(driver="default", pools=pools))
 
 
-def _network_text(view: View, key: str) -> str:
+def _network_text(view: MappingView, key: str) -> str:
     text = view.text(key)
     if text is None:
         return ""
@@ -251,7 +251,7 @@ def _network_text(view: View, key: str) -> str:
     return str(network)
 
 
-def _address_text(view: View, key: str) -> str:
+def _address_text(view: MappingView, key: str) -> str:
     text = view.text(key)
     if text is None:
         return ""
@@ -265,7 +265,7 @@ def _address_text(view: View, key: str) -> str:
 # ---- volumes -----------------------------------------------------------------------------------------
 
 
-def read_volumes(root: View, project: Project) -> dict[str, VolumeSpec]:
+def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
     """The named volumes of the file by key."""
     specs = {}
     for key, view in root.named("volumes"):
@@ -280,7 +280,7 @@ def read_volumes(root: View, project: Project) -> dict[str, VolumeSpec]:
     return specs
 
 
-def _read_volume_driver(view: View, key: str, project: Project) -> VolumeDriverConfig:
+def _read_volume_driver(view: MappingView, key: str, project: Project) -> VolumeDriverConfig:
     """Reads ``driver`` and ``driver_opts``. A volume that binds a directory goes to `Project.bound_volumes`."""
     name = view.text("driver", empty=True) or ""
     options = view.label_pairs("driver_opts")
@@ -309,7 +309,7 @@ def _read_volume_driver(view: View, key: str, project: Project) -> VolumeDriverC
 # ---- secrets and configs -----------------------------------------------------------------------------
 
 
-def read_secrets(root: View, project: Project) -> list[SecretSpec]:
+def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
     """The secrets that the stack owns, with their data."""
     specs = []
     for key, view in root.named("secrets"):
@@ -327,7 +327,7 @@ def read_secrets(root: View, project: Project) -> list[SecretSpec]:
     return specs
 
 
-def read_configs(root: View, project: Project) -> list[ConfigSpec]:
+def read_configs(root: MappingView, project: Project) -> list[ConfigSpec]:
     """The configs that the stack owns, with their data."""
     specs = []
     for key, view in root.named("configs"):
@@ -344,11 +344,13 @@ def read_configs(root: View, project: Project) -> list[ConfigSpec]:
     return specs
 
 
-def _is_template(view: View) -> bool:
+def _is_template(view: MappingView) -> bool:
     return view.choice("template_driver", (files.DRIVER,)) is not None
 
 
-def _stored(view: View, key: str, project: Project, limit: int, sources: tuple[str, ...]) -> tuple[Item, bytes | None]:
+def _stored(
+    view: MappingView, key: str, project: Project, limit: int, sources: tuple[str, ...]
+) -> tuple[Item, bytes | None]:
     """One secret or config: its name, and its data unless it is external."""
     item = _item(view, key, project.stack)
     if len(item.name) > defaults.SECRET_NAME_LENGTH:
@@ -368,7 +370,7 @@ def _stored(view: View, key: str, project: Project, limit: int, sources: tuple[s
     return item, data
 
 
-def _read_source(view: View, source: str, project: Project, limit: int) -> bytes | None:
+def _read_source(view: MappingView, source: str, project: Project, limit: int) -> bytes | None:
     text = view.text(source, empty=True)
     if text is None:
         return None
@@ -390,7 +392,7 @@ def _read_source(view: View, source: str, project: Project, limit: int) -> bytes
     return None
 
 
-def read_file(view: View, key: str, path: str, project: Project, limit: int) -> bytes | None:
+def read_file(view: MappingView, key: str, path: str, project: Project, limit: int) -> bytes | None:
     """The content of a file that the stack file names; what cannot be read is reported."""
     try:
         data = project.read_file(path, limit)

@@ -22,7 +22,7 @@ from orch_compose.syntax.encoding import decode, valid_text
 from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null, scalars_of, to_plain
 from orch_compose.syntax.report import Report
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_compose.syntax.yaml_reader import read_yaml
 from orch_proto import defaults
 
@@ -101,9 +101,11 @@ class SourceReader:
         """Returns the definitions of all projects that ``root`` includes, or None if it includes none."""
         projects = []
         seen: dict[tuple[str, str], Node] = {}
-        for node, where in View(root, "", self._report).items("include"):
-            entry = View(node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, self._report)
-            project = View(self._include(entry, folder, variables), "", self._report)
+        for node, where in MappingView(root, "", self._report).items("include"):
+            entry = MappingView(
+                node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, self._report
+            )
+            project = MappingView(self._include(entry, folder, variables), "", self._report)
             sections: dict[str, Node] = {}
             for section in filter(project.has, _SECTIONS):
                 table = project.view(section)
@@ -119,7 +121,7 @@ class SourceReader:
             projects.append(MapNode(sections, root.mark))
         return merge_files(projects) if projects else None
 
-    def _include(self, entry: View, folder: str, variables: Mapping[str, str]) -> MapNode:
+    def _include(self, entry: MappingView, folder: str, variables: Mapping[str, str]) -> MapNode:
         def absolute(path: str) -> str:
             return os.path.normpath(os.path.join(folder, path))
 

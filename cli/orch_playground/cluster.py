@@ -10,7 +10,7 @@ from typing import Any, Final
 from orch_playground import daemon
 from orch_playground.layout import NodePlace
 from orch_playground.processes import ProcessId
-from orch_playground.record import Record
+from orch_playground.record import PlaygroundRecord
 from orch_proto import (
     ca_pb2,
     ca_pb2_grpc,
@@ -29,7 +29,7 @@ _CALL_LIMIT_S: Final = 2.0
 _POLL_S: Final = 0.02
 
 
-async def answering(found: Record, nodes: Iterable[NodePlace]) -> None:
+async def answering(found: PlaygroundRecord, nodes: Iterable[NodePlace]) -> None:
     """Waits until the daemons of some nodes answer.
 
     Raises:
@@ -49,7 +49,7 @@ async def _all(works: Iterable[Coroutine[Any, Any, None]]) -> None:
         raise failures.exceptions[0] from failures
 
 
-async def form(found: Record) -> None:
+async def form(found: PlaygroundRecord) -> None:
     """Makes a cluster of the first node, joins all others at once, and waits until all are ready.
 
     Raises:
@@ -118,7 +118,7 @@ async def _info(node: NodePlace) -> control_pb2.ClusterInfoResponse:
             return await stub.ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=_CALL_LIMIT_S)
 
 
-async def _wait_until_ready(found: Record, asked: NodePlace) -> None:
+async def _wait_until_ready(found: PlaygroundRecord, asked: NodePlace) -> None:
     deadline = time.monotonic() + _READY_LIMIT_S
     why = "no node has registered"
     while time.monotonic() < deadline:
@@ -136,7 +136,7 @@ async def _wait_until_ready(found: Record, asked: NodePlace) -> None:
     raise daemon.did_not_start(asked, f"within {_READY_LIMIT_S:g} s {why}")
 
 
-async def manager_that_answers(found: Record) -> tuple[NodePlace, list[objects_pb2.Node]] | None:
+async def manager_that_answers(found: PlaygroundRecord) -> tuple[NodePlace, list[objects_pb2.Node]] | None:
     """The first node whose manager answers a question for the cluster's nodes, with its answer; None if none does.
 
     A manager that has lost touch with the majority does not answer such a question.

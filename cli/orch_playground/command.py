@@ -14,7 +14,7 @@ from typing import Final
 
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodePlace
-from orch_playground.record import Record
+from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
 
 _NODE_HELP: Final = "node-1, or 1"
@@ -130,7 +130,7 @@ def _require_root() -> None:
 
 
 def _up(options: argparse.Namespace, _: list[str]) -> int:
-    made = Record(
+    made = PlaygroundRecord(
         _layout(options), managers=options.managers, show_metrics=options.metrics, share_images=not options.own_images
     )
     lifecycle.up(made, make_cluster=not options.no_cluster, make_disks=not options.no_disks)
@@ -159,7 +159,7 @@ def _layout(options: argparse.Namespace) -> Layout:
     return Layout(options.name, subnet, count)
 
 
-def _welcome(made: Record, *, in_cluster: bool) -> str:
+def _welcome(made: PlaygroundRecord, *, in_cluster: bool) -> str:
     layout = made.layout
     option = record.name_option(layout.name)
     nodes = ", ".join(f"{node.hostname} at {node.address}" for node in layout.nodes)

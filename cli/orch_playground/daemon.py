@@ -14,7 +14,7 @@ from typing import Final
 from orch_playground import record, tools
 from orch_playground.layout import NodePlace
 from orch_playground.processes import ProcessId, identify
-from orch_playground.record import Record
+from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2, daemon_pb2_grpc
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import FailedPrecondition, OutcomeUnknown, Unavailable, rpc_errors
@@ -28,7 +28,7 @@ _SHOWN_LOG_LINES: Final = 15
 _NAMED_START: Final = 'hostname "$0" && exec "$@"'
 
 
-def start(found: Record, node: NodePlace) -> ProcessId:
+def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
     """Starts the node's daemon in the background, its words going to the node's log file.
 
     Raises:

@@ -10,13 +10,13 @@ from typing import Final
 from orch_playground import cluster, daemon, disk, leftovers, network, power, record
 from orch_playground.layout import NodePlace
 from orch_playground.processes import in_network_namespace, kill_until_gone
-from orch_playground.record import Record
+from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import Internal, OrchError
 
 _KILL_LIMIT_S: Final = 20.0
 
 
-def up(made: Record, *, make_cluster: bool, make_disks: bool) -> None:
+def up(made: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
     """Makes the playground and waits until its cluster is ready; what was made is removed again when a step fails.
 
     Args:
@@ -64,7 +64,7 @@ def _try_create_disk(node: NodePlace) -> bool:
     return True
 
 
-def scrape_configuration(made: Record) -> str:
+def scrape_configuration(made: PlaygroundRecord) -> str:
     """Prometheus' configuration for this playground."""
     layout = made.layout
     nodes = ", ".join(f'"{node.metrics_address}"' for node in layout.nodes)

@@ -17,7 +17,7 @@ from orch_playground.processes import (
     wait_until,
     with_folder_option,
 )
-from orch_playground.record import Record
+from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import FailedPrecondition, Internal, InvalidArgument
 
 #: Seconds from SIGTERM to SIGKILL, as when a host shuts down.
@@ -87,7 +87,7 @@ def _runs_module(pid: int, module: str) -> bool:
     return module.encode() in words and not in_inner_namespace
 
 
-def send(found: Record, node: NodePlace, part: str, number: signal.Signals) -> int:
+def send(found: PlaygroundRecord, node: NodePlace, part: str, number: signal.Signals) -> int:
     """Sends a signal to a part of a node; returns to how many processes.
 
     SIGKILL to the whole node is a loss of power: what a reboot clears, is cleared. SIGTERM to the whole node is an
@@ -187,7 +187,7 @@ def end_processes(nodes: Iterable[NodePlace]) -> None:
         )
 
 
-def start(found: Record, node: NodePlace) -> ProcessId | None:
+def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId | None:
     """Starts a node's daemon where the last one left off, and makes its network when it is off; None when it runs.
 
     Raises:

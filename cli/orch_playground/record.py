@@ -21,7 +21,7 @@ _LARGEST_BYTES: Final = 64 * 1024
 
 
 @dataclass(frozen=True)
-class Record:
+class PlaygroundRecord:
     """What stands in the file beside the layout.
 
     Args:
@@ -115,7 +115,7 @@ def name_option(name: str) -> str:
     return "" if name == "playground" else f" --name {name}"
 
 
-def load(name: str) -> Record:
+def load(name: str) -> PlaygroundRecord:
     """The record of a playground.
 
     Raises:
@@ -135,13 +135,13 @@ def _unknown(name: str, path: Path) -> NotFound:
     )
 
 
-def load_or_guess(name: str) -> Record:
+def load_or_guess(name: str) -> PlaygroundRecord:
     """The record, or when there is none or it is broken the one that finds the most leftovers: for `down`."""
     path = Layout(name, DEFAULT_SUBNET, 1).record
     try:
         return _parse(name, path)
     except (OSError, FailedPrecondition):
-        return Record(
+        return PlaygroundRecord(
             Layout(name, DEFAULT_SUBNET, _left_nodes(name)), managers=1, show_metrics=False, share_images=False
         )
 
@@ -157,12 +157,12 @@ def _left_nodes(name: str) -> int:
     return max(numbers)
 
 
-def _parse(name: str, path: Path) -> Record:
+def _parse(name: str, path: Path) -> PlaygroundRecord:
     with path.open(encoding="utf-8") as file:
         text = file.read(_LARGEST_BYTES)
     try:
         content = json.loads(text)
-        return Record(
+        return PlaygroundRecord(
             Layout(name, IPv4Network(content["subnet"]), int(content["node_count"])),
             managers=int(content["managers"]),
             show_metrics=bool(content["show_metrics"]),

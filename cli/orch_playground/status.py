@@ -8,14 +8,14 @@ from typing import Final
 from orch_model.node_status import node_status
 from orch_playground import cluster, daemon, delays, faults, partition, record
 from orch_playground.layout import NodePlace
-from orch_playground.record import Record
+from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2, objects_pb2
 
 COLUMNS: Final = ("NODE", "ADDRESS", "DAEMON", "CLUSTER", "MANAGER", "STATE", "NETWORK")
 _NOTHING: Final = "-"
 
 
-async def rows(found: Record) -> list[tuple[str, ...]]:
+async def rows(found: PlaygroundRecord) -> list[tuple[str, ...]]:
     """One row per node; nobody who is dead or stopped is waited for long."""
     nodes = found.layout.nodes
     answering, *infos = await asyncio.gather(

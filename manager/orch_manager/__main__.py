@@ -18,8 +18,8 @@ from pathlib import Path
 import uvloop
 
 from orch_manager.members.channels import consensus_channels
-from orch_manager.process import Manager, Options
-from orch_manager.startup import Beginning, begin
+from orch_manager.process import Manager, ManagerOptions
+from orch_manager.startup import StartupOptions, begin
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.version import VERSION
@@ -80,7 +80,7 @@ async def _run(arguments: argparse.Namespace) -> None:
     if identity is not None and advertised is not None:
         transport = GrpcTransport(consensus_channels(identity), str(advertised))
     begun = await begin(
-        Beginning(
+        StartupOptions(
             state_dir=arguments.state_dir,
             node_id=arguments.node_id,
             address=str(advertised) if advertised is not None else "",
@@ -91,7 +91,7 @@ async def _run(arguments: argparse.Namespace) -> None:
         ),
         transport,
     )
-    options = Options(
+    options = ManagerOptions(
         run_dir=arguments.run_dir,
         audit_dir=arguments.state_dir / "audit",
         node_id=arguments.node_id,

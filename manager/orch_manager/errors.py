@@ -18,7 +18,7 @@ class NotLeading(errors.Unavailable):
 
 
 @contextmanager
-def told_as(what: str) -> Iterator[None]:
+def translate_errors(what: str) -> Iterator[None]:
     """Turns what a write or a read barrier raises into the error a caller understands.
 
     Args:
@@ -29,9 +29,9 @@ def told_as(what: str) -> Iterator[None]:
     """
     try:
         yield
-    except (store_errors.NameTaken, store_errors.AlreadyExists) as error:
+    except (store_errors.NameTaken, store_errors.DuplicateId) as error:
         raise errors.AlreadyExists(what, str(error)) from error
-    except store_errors.OutOfDate as error:
+    except store_errors.VersionConflict as error:
         raise errors.OutOfDate(what, "it was changed meanwhile", "look at it again, then repeat") from error
     except store_errors.ObjectNotFound as error:
         raise errors.NotFound(what, str(error)) from error
@@ -39,7 +39,7 @@ def told_as(what: str) -> Iterator[None]:
         raise errors.ResourceExhausted(what, str(error)) from error
     except (store_errors.StoreBusy, raft_errors.ProposalQueueFull) as error:
         raise errors.Unavailable(what, "the manager has more writes waiting than it takes", "try again") from error
-    except raft_errors.OutcomeUnknown as error:
+    except raft_errors.ProposalOutcomeUnknown as error:
         raise errors.OutcomeUnknown(what, str(error), "look at the state before repeating it") from error
     except raft_errors.NotLeader as error:
         raise NotLeading(what) from error

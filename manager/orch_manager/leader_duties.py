@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from orch_manager.ca.rotation import CertificateKeeper
+from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control_loops.allocator.loop import Allocator
 from orch_manager.control_loops.cleanup.nodes import NodeKeeper
 from orch_manager.control_loops.cleanup.reaper import TaskReaper
-from orch_manager.control_loops.cleanup.removal import Removal
+from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampKeeper
 from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
@@ -113,8 +113,8 @@ class Leading:
             Scheduler(self._metrics.scheduled),
             NodeKeeper(),
             TaskReaper(),
-            Removal(),
-            CertificateKeeper(),
+            RemovalLoop(),
+            CertificateRotation(),
         )
         driver = LoopDriver(
             self._store, loops, clock=self._clock, ids=self._ids, on_step=self._metrics.step_duration.observe

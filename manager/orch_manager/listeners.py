@@ -30,20 +30,17 @@ AddServicers = Callable[[grpc.aio.Server], None]
 
 @dataclass(frozen=True, slots=True)
 class Listening:
-    """Where to listen.
+    """Where to listen."""
 
-    Attributes:
-        socket: of the host's own command line.
-        address: for managers, agents and people; None: nowhere, as in tests of one manager.
-        identity: what is shown there.
-    """
-
+    #: Of the host's own command line.
     socket: Path
+    #: For managers, agents and people; None: nowhere, as in tests of one manager.
     address: Address | None = None
+    #: What is shown there.
     identity: IdentitySource | None = None
 
 
-class Servers:
+class Listeners:
     """The gRPC servers of a manager, started and stopped together.
 
     Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import InvalidArgument, PermissionDenied
@@ -15,7 +15,7 @@ _HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
 _SHORTEST_ID_PREFIX: Final = 4
 
 
-def check_node_name(reader: Reader, node_id: str, name: str, what: str) -> None:
+def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> None:
     """Checks that a node may take a name. Case is ignored, as it is in constraints.
 
     A node that is down keeps its name: an attacker can wait for a reboot.

@@ -26,7 +26,7 @@ from orch_manager.control.service import ControlService
 from orch_manager.control.stacks.service import Stacks
 from orch_manager.control.streams import Streams
 from orch_manager.control.unlocking import UnlockKeys, present_key
-from orch_manager.dispatcher.calls import NodeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.hub import Hub
 from orch_manager.dispatcher.service import DispatcherService
 from orch_manager.forwarding.forwarder import Forwarder
@@ -34,7 +34,7 @@ from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import Leader
 from orch_manager.forwarding.leader_check import Voucher
 from orch_manager.leader_duties import Leading
-from orch_manager.listeners import SOCKET_NAME, Listening, Servers
+from orch_manager.listeners import SOCKET_NAME, Listeners, Listening
 from orch_manager.members.changes import Changes
 from orch_manager.members.handler import MembershipHandler
 from orch_manager.members.joining import Joining
@@ -58,7 +58,7 @@ from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add
 from orch_proto.objects_pb2 import Cluster, StoreChanges
 from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Engine, Observer, StateMachine
+from orch_raft.engine import ConsensusEngine, Observer, StateMachine
 from orch_raft.errors import RaftError
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
@@ -71,39 +71,36 @@ from orch_rpc.tls import ManagerChannels
 _log = logs.get("manager")
 _SEAL_CHECK_S: Final = 30.0
 #: Makes the engine that a store writes through.
-EngineMaker = Callable[[StateMachine, Observer], Engine]
+EngineMaker = Callable[[StateMachine, Observer], ConsensusEngine]
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """What a manager is started with.
+class ManagerOptions:
+    """What a manager is started with."""
 
-    Attributes:
-        run_dir: where its socket stands.
-        audit_dir: where it keeps its audit log.
-        node_id: the node it runs on.
-        version: of this software.
-        metrics_address: where /metrics is served; empty: nowhere.
-        founding: first objects of a new cluster, None for one that exists.
-        listen_address: for managers, agents and people; None: the unix socket alone.
-        advertise_address: where those reach it.
-        identity: its certificate; needed to listen, and to speak to other managers.
-        join: managers to ask for admission.
-        unlock_key: what the state was opened with.
-        transport: of consensus; None: there are no other managers.
-    """
-
+    #: Where its socket stands.
     run_dir: Path
+    #: Where it keeps its audit log.
     audit_dir: Path
+    #: The node it runs on.
     node_id: str
+    #: Of this software.
     version: str
+    #: Where /metrics is served; empty: nowhere.
     metrics_address: str = ""
+    #: First objects of a new cluster, None for one that exists.
     founding: StoreChanges | None = None
+    #: For managers, agents and people; None: the unix socket alone.
     listen_address: Address | None = None
+    #: Where those reach it.
     advertise_address: Address | None = None
+    #: Its certificate; needed to listen, and to speak to other managers.
     identity: IdentitySource | None = None
+    #: Managers to ask for admission.
     join: tuple[Address, ...] = ()
+    #: What the state was opened with.
     unlock_key: bytes | None = None
+    #: Of consensus; None: there are no other managers.
     transport: GrpcTransport | None = None
 
 
@@ -118,7 +115,12 @@ class Manager:
     """
 
     def __init__(
-        self, options: Options, make_engine: EngineMaker, *, clock: Clock | None = None, ids: IdSource | None = None
+        self,
+        options: ManagerOptions,
+        make_engine: EngineMaker,
+        *,
+        clock: Clock | None = None,
+        ids: IdSource | None = None,
     ) -> None:
         self._options = options
         self._clock = clock or SystemClock()
@@ -139,7 +141,7 @@ class Manager:
         peers = Peers(self._channels.get) if self._channels is not None else None
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
-        calls = NodeCalls(self.hub)
+        calls = NodeCallClient(self.hub)
         broker = RelayBroker(self.hub)
         errands = Errands()
         delivery = ImageDelivery(self.store, broker, calls, errands)
@@ -194,7 +196,7 @@ class Manager:
 
     # ---- serving -------------------------------------------------------------------------------------
 
-    def _servers(self) -> Servers:
+    def _servers(self) -> Listeners:
         identity = self._options.identity
         policy = Policy(
             cluster_id=identity.current().cluster_id if identity is not None else "",
@@ -207,7 +209,7 @@ class Manager:
             forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
             voucher = Voucher(self.store.engine.status, self.store.read_barrier)
             interceptors.insert(0, ForwardingInterceptor(self.leader, forwarder, voucher))
-        return Servers(
+        return Listeners(
             Listening(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
             all_servicers=self._add_all,
             joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),

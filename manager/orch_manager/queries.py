@@ -9,7 +9,7 @@ from orch_manager import task_states as states
 from orch_manager.control.volume_options import hide_passwords
 from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.modes import slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import Filter
@@ -59,7 +59,7 @@ def labels_of(item: StoreObject) -> dict[str, str]:
     return dict(item.spec.annotations.labels)
 
 
-def resolve(reader: Reader, kind: Kind, reference: str) -> Any:
+def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     """The object that a reference names: an id, a name, or the beginning of one id.
 
     Raises:
@@ -97,13 +97,13 @@ def resolve(reader: Reader, kind: Kind, reference: str) -> Any:
     return found[0]
 
 
-def _host_names(reader: Reader, task: Task) -> list[str]:
+def _host_names(reader: StoreReader, task: Task) -> list[str]:
     """What else people call the slot of a global service's task: its node's name. Other slots have a number alone."""
     node = reader.get(Node, task.node_id) if not task.slot else None
     return [node.description.hostname] if node is not None else []
 
 
-def services_within_stacks(reader: Reader, name: str) -> list[Service]:
+def services_within_stacks(reader: StoreReader, name: str) -> list[Service]:
     """The service that a stack file, and `orch deploy`, call so: ``web``; none or one.
 
     Raises:
@@ -121,7 +121,7 @@ def services_within_stacks(reader: Reader, name: str) -> list[Service]:
     return services
 
 
-def tasks_within_stacks(reader: Reader, target: str) -> list[Task]:
+def tasks_within_stacks(reader: StoreReader, target: str) -> list[Task]:
     """Tasks by the names that a stack file, and `orch deploy`, have for them: ``web``, ``web.1``.
 
     Raises:
@@ -174,7 +174,7 @@ def _label_matches(labels: dict[str, str], wanted: str) -> bool:
     return key in labels and (not equals or labels[key] == value)
 
 
-def _stack_names(reader: Reader, item: StoreObject) -> set[str]:
+def _stack_names(reader: StoreReader, item: StoreObject) -> set[str]:
     if isinstance(item, Stack):
         return {item.id, item.annotations.name}
     names = {labels_of(item).get(NAMESPACE_LABEL, "")}
@@ -206,7 +206,7 @@ def _role(item: StoreObject) -> set[str]:
     return {"manager" if item.role == NodeRole.NODE_ROLE_MANAGER else "worker"}
 
 
-def _matches(reader: Reader, key: str, value: str, item: StoreObject) -> bool:  # noqa: PLR0911 - one answer a key
+def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bool:  # noqa: PLR0911 - one answer a key
     """One filter value against one object."""
     if key == "id":
         return item.id.startswith(value)
@@ -233,7 +233,7 @@ def _matches(reader: Reader, key: str, value: str, item: StoreObject) -> bool:  
     return isinstance(item, Network) and value == (item.spec.driver or "overlay")
 
 
-def _on_node(reader: Reader, task: Task, value: str) -> bool:
+def _on_node(reader: StoreReader, task: Task, value: str) -> bool:
     node = reader.get(Node, task.node_id)
     names = (node.spec.annotations.name, node.description.hostname) if node is not None else ()
     return task.node_id.startswith(value) if task.node_id and value not in names else bool(value in names)
@@ -245,7 +245,7 @@ _KEYS: Final = (
 )  # fmt: skip
 
 
-def predicate(reader: Reader, filters: Iterable[Filter]) -> Predicate:
+def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     """All keys must match, values of a key are alternatives.
 
     Raises:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Service, Stack, Task
 from orch_proto.specs_pb2 import Quota, TaskSpec
@@ -25,19 +25,19 @@ class Usage:
         return Usage(self.tasks - other.tasks, self.memory_bytes - other.memory_bytes)
 
 
-def all_quotas(reader: Reader) -> list[Quota]:
+def all_quotas(reader: StoreReader) -> list[Quota]:
     """Returns the cluster's quotas."""
     return [quota for cluster in reader.all(Cluster) for quota in cluster.spec.quotas]
 
 
-def owner_name(reader: Reader, item: Service | Task) -> str:
+def owner_name(reader: StoreReader, item: Service | Task) -> str:
     """Returns the name that prefixes are matched against: the stack's, or the service's if it has no stack."""
     if (stack := reader.get(Stack, item.stack_id)) is not None:
         return stack.annotations.name
     return item.service_name if isinstance(item, Task) else item.spec.annotations.name
 
 
-def has_memory_quota(reader: Reader, service: Service) -> bool:
+def has_memory_quota(reader: StoreReader, service: Service) -> bool:
     """Whether any quota limits the memory of a service."""
     limiting = (quota for quota in all_quotas(reader) if quota.HasField("memory_bytes"))
     return any(prefix_covers(quota.prefix, owner_name(reader, service)) for quota in limiting)

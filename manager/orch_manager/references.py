@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Config, Network, Secret
 from orch_proto.specs_pb2 import TaskSpec
 
@@ -16,7 +16,7 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
     }
 
 
-def missing_references(reader: Reader, spec: TaskSpec) -> list[str]:
+def missing_references(reader: StoreReader, spec: TaskSpec) -> list[str]:
     """Returns what a template uses that no longer exists, such as "secret shop_key"."""
     return [
         *(f"secret {each.secret_name}" for each in spec.container.secrets if not reader.get(Secret, each.secret_id)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.registries import login_name, registry_of
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Secret, Stack
@@ -12,7 +12,7 @@ from orch_proto.specs_pb2 import SecretSpec
 from orch_rpc.errors import InvalidArgument
 
 
-def login_secret(reader: Reader, image: str, stack: str = "") -> Secret | None:
+def login_secret(reader: StoreReader, image: str, stack: str = "") -> Secret | None:
     """The login for an image's registry: the stack's own, else the cluster's; None: the nodes use theirs."""
     registry = registry_of(image)
     for name in dict.fromkeys((login_name(registry, stack), login_name(registry))):
@@ -23,7 +23,7 @@ def login_secret(reader: Reader, image: str, stack: str = "") -> Secret | None:
 
 
 def login_for(
-    reader: Reader, image: str, *, stack: str = "", coming: Iterable[SecretSpec] = ()
+    reader: StoreReader, image: str, *, stack: str = "", coming: Iterable[SecretSpec] = ()
 ) -> RegistryLogin | None:
     """The login itself. `coming` are secrets of a stack that is only just being deployed, and count first."""
     registry = registry_of(image)
@@ -34,7 +34,7 @@ def login_for(
     return RegistryLogin.FromString(secret.spec.data) if secret is not None else None
 
 
-def stack_name(reader: Reader, stack_id: str) -> str:
+def stack_name(reader: StoreReader, stack_id: str) -> str:
     """A stack's name; empty for none."""
     stack = reader.get(Stack, stack_id) if stack_id else None
     return stack.annotations.name if stack is not None else ""

@@ -40,18 +40,15 @@ from orch_rpc.identity import Identity, IdentityStore
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What a backup is turned into.
+    """What a backup is turned into."""
 
-    Attributes:
-        objects: the state to begin with.
-        cluster: of it.
-        node: this manager's, with its new certificate.
-        identity: of the node.
-    """
-
+    #: The state to begin with.
     objects: Sequence[StoreObject]
+    #: Of it.
     cluster: Cluster
+    #: This manager's, with its new certificate.
     node: Node
+    #: Of the node.
     identity: Identity
 
 

@@ -13,7 +13,7 @@ from orch_manager.process import EngineMaker
 from orch_model.support import logs
 from orch_proto.objects_pb2 import StoreChanges
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Engine, Member, Observer, StateMachine
+from orch_raft.engine import ConsensusEngine, Member, Observer, StateMachine
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import check_unlock_key, found_cluster, is_founded, is_locked, prepare_joiner
 from orch_raft.transport.interface import Transport
@@ -22,44 +22,38 @@ _log = logs.get("manager")
 
 
 @dataclass(frozen=True, slots=True)
-class Beginning:
-    """What orchd says about it.
+class StartupOptions:
+    """What orchd says about it."""
 
-    Attributes:
-        state_dir: folder of the log and the snapshots.
-        node_id: this node.
-        address: ``host:port`` where other managers reach this one; empty: nowhere.
-        bootstrap: file with the first objects of a new cluster.
-        join: whether a cluster is to be joined.
-        force_new_cluster: the state that is there goes on as a cluster of one manager.
-        unlock_key_file: may hold the key of a locked cluster; removed once it was read.
-    """
-
+    #: Folder of the log and the snapshots.
     state_dir: Path
+    #: This node.
     node_id: str
+    #: ``host:port`` where other managers reach this one; empty: nowhere.
     address: str = ""
+    #: File with the first objects of a new cluster.
     bootstrap: Path | None = None
+    #: Whether a cluster is to be joined.
     join: bool = False
+    #: The state that is there goes on as a cluster of one manager.
     force_new_cluster: bool = False
+    #: May hold the key of a locked cluster; removed once it was read.
     unlock_key_file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
-    """What the process goes on with.
+class PreparedState:
+    """What the process goes on with."""
 
-    Attributes:
-        make_engine: the consensus engine over the state.
-        founding: first objects of a new cluster, to be written unless they are there.
-        unlock_key: what the state was opened with.
-    """
-
+    #: The consensus engine over the state.
     make_engine: EngineMaker
+    #: First objects of a new cluster, to be written unless they are there.
     founding: StoreChanges | None = None
+    #: What the state was opened with.
     unlock_key: bytes | None = None
 
 
-async def begin(beginning: Beginning, transport: Transport | None) -> Begun:
+async def begin(beginning: StartupOptions, transport: Transport | None) -> PreparedState:
     """Prepares the state folder. What was prepared before, and cut short, is taken up.
 
     Args:
@@ -73,7 +67,7 @@ async def begin(beginning: Beginning, transport: Transport | None) -> Begun:
     return await asyncio.to_thread(_begin, beginning, transport)
 
 
-def _begin(beginning: Beginning, transport: Transport | None) -> Begun:
+def _begin(beginning: StartupOptions, transport: Transport | None) -> PreparedState:
     folder = beginning.state_dir
     unlock_key = _unlock_key(beginning.unlock_key_file)
     is_new = not is_founded(folder)
@@ -90,17 +84,17 @@ def _begin(beginning: Beginning, transport: Transport | None) -> Begun:
         removed = force_new_cluster(folder, unlock_key=unlock_key)
         _log.warning("goes on as the only manager", removed=[member.node_id for member in removed])
 
-    def make_engine(machine: StateMachine, observer: Observer) -> Engine:
+    def make_engine(machine: StateMachine, observer: Observer) -> ConsensusEngine:
         return ReplicatedEngine(folder, machine, transport=transport, observer=observer, unlock_key=unlock_key)
 
-    return Begun(make_engine, founding, unlock_key)
+    return PreparedState(make_engine, founding, unlock_key)
 
 
 def _new_raft_id() -> int:
     return random.SystemRandom().getrandbits(63) or 1
 
 
-def _own_member(beginning: Beginning) -> Member:
+def _own_member(beginning: StartupOptions) -> Member:
     return Member(raft_id=_new_raft_id(), node_id=beginning.node_id, address=beginning.address)
 
 

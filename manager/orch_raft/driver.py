@@ -42,7 +42,7 @@ from orch_raft.event_loop import Turns
 from orch_raft.leadership import LeadershipFeed
 from orch_raft.limits import TICKS_PER_HEARTBEAT, EngineOptions
 from orch_raft.log.files import Files
-from orch_raft.log_worker import Worker
+from orch_raft.log_worker import LogWorker
 from orch_raft.proposals import Proposal
 from orch_raft.storage import RecoveredState, Storage, open_storage
 from orch_raft.transport.interface import Transport
@@ -88,7 +88,7 @@ class ReplicatedEngine:
         self._unlock_key = unlock_key
         self._rng = rng or random.SystemRandom()
         self._storage: Storage | None = None
-        self._disk: Worker | None = None
+        self._disk: LogWorker | None = None
         self._turns: Turns | None = None
         self._member_id = 0
         self._stopping = False
@@ -102,7 +102,7 @@ class ReplicatedEngine:
         """See `Engine.start`. Returns as follower, or as leader where this member is the only voter."""
         if self._disk is not None or self._stopping:
             raise EngineStopped("an engine is started once; make a new one")
-        self._disk = Worker("raft-log")
+        self._disk = LogWorker("raft-log")
         try:
             self._storage, recovered = await self._disk.run(self._open)
             turns = self._turns = await self._recover(recovered)
@@ -330,7 +330,7 @@ class ReplicatedEngine:
             unlock_key=self._unlock_key,
         )
 
-    def _opened(self) -> tuple[Storage, Worker]:
+    def _opened(self) -> tuple[Storage, LogWorker]:
         assert self._storage is not None
         assert self._disk is not None
         return self._storage, self._disk

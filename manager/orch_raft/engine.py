@@ -39,18 +39,15 @@ class Suffrage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member of the cluster.
+    """One member of the cluster."""
 
-    Attributes:
-        raft_id: random number of 63 bits, never used again once removed.
-        node_id: id of the node in the store and in its certificate.
-        address: `host:port` where other members reach it; empty while it needs none.
-        suffrage: voter, or learner that only follows.
-    """
-
+    #: Random number of 63 bits, never used again once removed.
     raft_id: int
+    #: Id of the node in the store and in its certificate.
     node_id: str
+    #: `host:port` where other members reach it; empty while it needs none.
     address: str = ""
+    #: Voter, or learner that only follows.
     suffrage: Suffrage = Suffrage.VOTER
 
 
@@ -74,50 +71,41 @@ class MembershipChange:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What became of a proposal.
+    """What became of a proposal."""
 
-    Attributes:
-        index: its place in the log.
-        term: term of the leader that wrote it.
-        result: what the state machine's `apply` returned for it.
-    """
-
+    #: Its place in the log.
     index: int
+    #: Term of the leader that wrote it.
     term: int
+    #: What the state machine's `apply` returned for it.
     result: object
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipChange:
-    """Who leads now, as this member knows it.
+    """Who leads now, as this member knows it."""
 
-    Attributes:
-        term: the present term.
-        is_leader: True when this member leads and has applied every entry of its log.
-        leader_id: raft id of the leader, None when none is known.
-    """
-
+    #: The present term.
     term: int
+    #: True when this member leads and has applied every entry of its log.
     is_leader: bool
+    #: Raft id of the leader, None when none is known.
     leader_id: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """How the leader sees another member.
+    """How the leader sees another member."""
 
-    Attributes:
-        raft_id: which one.
-        match_index: last entry known to be on its disk.
-        pace: how it is sent to: "probe", "replicate" or "snapshot".
-        reachable: it was heard of within an election timeout.
-        caught_up: it follows closely enough to be made a voter.
-    """
-
+    #: Which one.
     raft_id: int
+    #: Last entry known to be on its disk.
     match_index: int
+    #: How it is sent to: "probe", "replicate" or "snapshot".
     pace: str
+    #: It was heard of within an election timeout.
     reachable: bool
+    #: It follows closely enough to be made a voter.
     caught_up: bool
 
 
@@ -199,7 +187,7 @@ class Observer:
         """A snapshot of the leader took the place of this member's state."""
 
 
-class Engine(Protocol):
+class ConsensusEngine(Protocol):
     """A replicated log with one writer at a time."""
 
     async def start(self) -> None:

@@ -39,13 +39,10 @@ class ProposalError(RaftError):
 
 
 class NotLeader(ProposalError):
-    """This member does not lead, so it may not write.
-
-    Attributes:
-        leader_id: the member that leads, or None when none is known.
-    """
+    """This member does not lead, so it may not write."""
 
     def __init__(self, leader_id: int | None, member_id: int) -> None:
+        #: The member that leads, or None when none is known.
         self.leader_id = leader_id
         where = f"member {leader_id:x} leads" if leader_id is not None else "no leader is known"
         super().__init__(
@@ -76,7 +73,7 @@ class ProposalQueueFull(ProposalError):
         )
 
 
-class OutcomeUnknown(ProposalError):
+class ProposalOutcomeUnknown(ProposalError):
     """A proposal was handed to the log, and its fate was not learnt."""
 
     def __init__(self, why: str) -> None:
@@ -159,15 +156,12 @@ class StateLocked(DataKeyError):
 
 
 class LogCorrupt(StorageError):
-    """A record of the log that had been acknowledged cannot be read back.
-
-    Attributes:
-        file: the segment.
-        offset_bytes: where in it.
-    """
+    """A record of the log that had been acknowledged cannot be read back."""
 
     def __init__(self, file: Path, offset_bytes: int, why: str) -> None:
+        #: The segment.
         self.file = file
+        #: Where in it.
         self.offset_bytes = offset_bytes
         super().__init__(
             f"the log is damaged: {file} at byte {offset_bytes}: {why}; nothing was changed. "
@@ -176,15 +170,12 @@ class LogCorrupt(StorageError):
 
 
 class SnapshotCorrupt(StorageError):
-    """A snapshot cannot be read back.
-
-    Attributes:
-        file: the snapshot.
-        offset_bytes: where in it.
-    """
+    """A snapshot cannot be read back."""
 
     def __init__(self, file: Path, offset_bytes: int, why: str) -> None:
+        #: The snapshot.
         self.file = file
+        #: Where in it.
         self.offset_bytes = offset_bytes
         super().__init__(
             f"the snapshot is damaged: {file} at byte {offset_bytes}: {why}; nothing was changed. "

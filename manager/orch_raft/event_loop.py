@@ -22,7 +22,7 @@ from orch_raft.errors import EngineDefect, EngineStopped, FatalError, NotLeader,
 from orch_raft.inbox import Inbox
 from orch_raft.leadership import LeadershipFeed
 from orch_raft.limits import EngineOptions
-from orch_raft.log_worker import Worker
+from orch_raft.log_worker import LogWorker
 from orch_raft.log_writing import LogWriting
 from orch_raft.membership import SnapshotMeta
 from orch_raft.proposals import ProposalBook
@@ -49,7 +49,7 @@ class Turns:
         self,
         core: RaftNode,
         storage: Storage,
-        disk: Worker,
+        disk: LogWorker,
         state_machine: StateMachine,
         transport: Transport | None,
         *,

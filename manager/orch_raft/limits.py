@@ -17,40 +17,37 @@ TICKS_PER_HEARTBEAT = 2
 
 @dataclass(frozen=True, slots=True)
 class EngineOptions:
-    """What an operator or a test may tune.
+    """What an operator or a test may tune."""
 
-    Attributes:
-        max_proposal_bytes: largest proposal; larger ones are refused before anything is written.
-        max_batch_bytes: most bytes of entries written with one sync.
-        max_batch_entries: most entries written with one sync.
-        max_waiting_proposals: proposals that may wait for the disk; bounds memory, more are refused.
-        segment_bytes: size a log segment is preallocated to; at least one full batch.
-        snapshot_every_entries: entries applied between two snapshots; bounds replay at start.
-        snapshot_every_bytes: bytes of entries between two snapshots; bounds replay when entries are large.
-        keep_entries: entries kept behind a snapshot, so that a slow follower needs no snapshot.
-        snapshot_chunk_bytes: size of an encrypted piece of a snapshot; bounds memory while it is written and read.
-        heartbeat_ms: between two heartbeats of a leader.
-        election_ms: silence of the leader until an election, at least; at most twice that.
-        commit_notice_ms: how long a new commit index waits for a message that it can ride on.
-        max_uncommitted_batches: batches of proposals under way at once. Few make large batches, which cost less.
-        max_inbox_messages: messages of other members that wait to be stepped; then no more are read from them.
-        max_inbox_bytes: data in them.
-    """
-
+    #: Largest proposal; larger ones are refused before anything is written.
     max_proposal_bytes: int = ENTRY_BYTES
+    #: Most bytes of entries written with one sync.
     max_batch_bytes: int = 4 * MIB
+    #: Most entries written with one sync.
     max_batch_entries: int = 1024
+    #: Proposals that may wait for the disk; bounds memory, more are refused.
     max_waiting_proposals: int = 4096
+    #: Size a log segment is preallocated to; at least one full batch.
     segment_bytes: int = 16 * MIB
+    #: Entries applied between two snapshots; bounds replay at start.
     snapshot_every_entries: int = SNAPSHOT_INTERVAL_ENTRIES
+    #: Bytes of entries between two snapshots; bounds replay when entries are large.
     snapshot_every_bytes: int = 64 * MIB
+    #: Entries kept behind a snapshot, so that a slow follower needs no snapshot.
     keep_entries: int = KEEP_ENTRIES
+    #: Size of an encrypted piece of a snapshot; bounds memory while it is written and read.
     snapshot_chunk_bytes: int = 256 * 1024
+    #: Between two heartbeats of a leader.
     heartbeat_ms: int = RAFT_HEARTBEAT_MS
+    #: Silence of the leader until an election, at least; at most twice that.
     election_ms: int = RAFT_ELECTION_MS
+    #: How long a new commit index waits for a message that it can ride on.
     commit_notice_ms: float = 2.0
+    #: Batches of proposals under way at once. Few make large batches, which cost less.
     max_uncommitted_batches: int = 1
+    #: Messages of other members that wait to be stepped; then no more are read from them.
     max_inbox_messages: int = 4096
+    #: Data in them.
     max_inbox_bytes: int = 64 * MIB
 
     def __post_init__(self) -> None:

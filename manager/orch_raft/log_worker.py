@@ -20,7 +20,7 @@ _TRUSTED_AFTER_JOBS = 32
 Done = Callable[[Any, BaseException | None], None]
 
 
-class Worker:
+class LogWorker:
     """One thread. The caller bounds how much it is given."""
 
     def __init__(self, name: str) -> None:

@@ -16,11 +16,11 @@ from orch_raft.core.ready import Ready
 from orch_raft.engine import SnapshotInstaller
 from orch_raft.errors import EngineDefect, FatalError
 from orch_raft.log.records import Entry, HardState
-from orch_raft.log_worker import Worker
+from orch_raft.log_worker import LogWorker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
 
-#: Data up to which a follower's batch may be written on the event loop, see `Worker.submit`.
+#: Data up to which a follower's batch may be written on the event loop, see `LogWorker.submit`.
 _BRIEF_BYTES = 16 * 1024
 
 
@@ -62,7 +62,7 @@ class LogWriting:
         self,
         core: RaftNode,
         storage: Storage,
-        disk: Worker,
+        disk: LogWorker,
         events: WritingEvents,
         restore: Callable[[Any], SnapshotInstaller],
         *,

@@ -8,14 +8,11 @@ from orch_raft.engine import Member, MembershipAction, MembershipChange, Suffrag
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who belongs to the cluster, and who ever did.
+    """Who belongs to the cluster, and who ever did."""
 
-    Attributes:
-        members: voters and learners.
-        removed_ids: raft ids that were removed; never used again, or an old message could count as a new member's.
-    """
-
+    #: Voters and learners.
     members: tuple[Member, ...]
+    #: Raft ids that were removed; never used again, or an old message could count as a new member's.
     removed_ids: frozenset[int] = frozenset()
 
     def find(self, raft_id: int) -> Member | None:

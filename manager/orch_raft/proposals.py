@@ -5,7 +5,7 @@ import time
 from collections import deque
 
 from orch_raft.engine import Applied
-from orch_raft.errors import OutcomeUnknown, ProposalError
+from orch_raft.errors import ProposalError, ProposalOutcomeUnknown
 from orch_raft.log.records import Entry
 
 
@@ -87,7 +87,7 @@ class ProposalBook:
             if not proposal.outcome.done():
                 proposal.outcome.set_result(Applied(entry.index, entry.term, result))
             return proposal
-        proposal.fail(OutcomeUnknown("another leader's entry took its place"))
+        proposal.fail(ProposalOutcomeUnknown("another leader's entry took its place"))
         return self.settle(entry, result)
 
     def expire(self, now_s: float) -> None:
@@ -99,14 +99,14 @@ class ProposalBook:
             if proposal.outcome.done():
                 continue
             if proposal.deadline_s <= now_s:
-                proposal.fail(OutcomeUnknown(f"it was not committed within {proposal.timeout_s:g} s"))
+                proposal.fail(ProposalOutcomeUnknown(f"it was not committed within {proposal.timeout_s:g} s"))
             else:
                 self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
     def drop_in_flight(self, why: str) -> None:
         """Leadership or the engine ended: whether these are committed is not known here."""
         while self._in_flight:
-            self._in_flight.popleft().fail(OutcomeUnknown(why))
+            self._in_flight.popleft().fail(ProposalOutcomeUnknown(why))
 
     def refuse_waiting(self, error: ProposalError) -> None:
         """Nothing of these was written."""

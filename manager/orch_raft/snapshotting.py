@@ -12,7 +12,7 @@ from orch_raft.engine import Observer, SnapshotWriter, StateMachine
 from orch_raft.errors import FatalError, SnapshotRefused
 from orch_raft.limits import EngineOptions
 from orch_raft.log.snapshots import SnapshotFolder, SnapshotReceiver
-from orch_raft.log_worker import Worker
+from orch_raft.log_worker import LogWorker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
 
@@ -28,7 +28,7 @@ class Snapshotter:
     def __init__(
         self,
         storage: Storage,
-        disk: Worker,
+        disk: LogWorker,
         state_machine: StateMachine,
         *,
         options: EngineOptions,
@@ -41,7 +41,7 @@ class Snapshotter:
         self._options = options
         self._observer = observer
         self.last_index = last_index
-        self._thread = Worker("raft-snapshot")
+        self._thread = LogWorker("raft-snapshot")
         self._task: asyncio.Task[None] | None = None
         self._closed = False
         #: A snapshot at or after this index makes the old data keys needless.
@@ -135,7 +135,7 @@ class IncomingSnapshots:
 
     def __init__(self, folder: SnapshotFolder) -> None:
         self._folder = folder
-        self._thread = Worker("raft-incoming")
+        self._thread = LogWorker("raft-incoming")
         self._taken: SnapshotMeta | None = None
 
     async def receive(self, message: Message, pieces: AsyncIterator[bytes]) -> None:

@@ -19,7 +19,7 @@ from orch_raft.log.durable import DurableLog, LogContents, RecoveredLog
 from orch_raft.log.files import Files, FolderLock, OsFiles
 from orch_raft.log.key_file import create_key_file, is_sealed, read_key_file, write_key_file
 from orch_raft.log.keys import Keyring
-from orch_raft.log.member_file import MemberFile, Stage
+from orch_raft.log.member_file import MemberFile, MemberPhase
 from orch_raft.log.records import Entry, HardState, ReceivedMark
 from orch_raft.log.snapshots import FOUNDING_INDEX, SnapshotFolder
 from orch_raft.membership import Membership, SnapshotMeta
@@ -116,9 +116,9 @@ class Storage:
             raise DurabilityLost(f"write the key file in {self.folder}", error) from error
 
     def _graduate(self) -> None:
-        if self.member.stage is Stage.MEMBER:
+        if self.member.stage is MemberPhase.MEMBER:
             return
-        self.member = MemberFile(self.member.raft_id, Stage.MEMBER)
+        self.member = MemberFile(self.member.raft_id, MemberPhase.MEMBER)
         try:
             self.member.write(self.files, self.folder / _MEMBER)
         except OSError as error:
@@ -127,16 +127,13 @@ class Storage:
 
 @dataclass(frozen=True, slots=True)
 class RecoveredState:
-    """What a state folder held.
+    """What a state folder held."""
 
-    Attributes:
-        snapshot: what the newest snapshot covers; index 0 and no member for a joiner that has none yet.
-        state: stream of the state in it; None in the snapshot that founded the cluster, which has none.
-        log: what follows, and may begin before it.
-    """
-
+    #: What the newest snapshot covers; index 0 and no member for a joiner that has none yet.
     snapshot: SnapshotMeta
+    #: Stream of the state in it; None in the snapshot that founded the cluster, which has none.
     state: BinaryIO | None
+    #: What follows, and may begin before it.
     log: RecoveredLog
 
 
@@ -164,7 +161,7 @@ def is_founded(folder: Path, files: Files | None = None) -> bool:
     if _has_snapshot(folder, files):
         return True
     member = MemberFile.read(files, folder / _MEMBER)
-    return member is not None and member.stage is not Stage.FOUNDING
+    return member is not None and member.stage is not MemberPhase.FOUNDING
 
 
 def is_locked(folder: Path, files: Files | None = None) -> bool:
@@ -215,7 +212,7 @@ def found_cluster(
     try:
         lock = _begin_folder(folder, files)
         try:
-            MemberFile(member.raft_id, Stage.FOUNDING).write(files, folder / _MEMBER)
+            MemberFile(member.raft_id, MemberPhase.FOUNDING).write(files, folder / _MEMBER)
             keyring = create_key_file(files, folder / _KEY, unlock_key)
             if index > FOUNDING_INDEX:
                 log = DurableLog(files, folder / _LOG, keyring, options)
@@ -224,7 +221,7 @@ def found_cluster(
             snapshots = SnapshotFolder(files, folder / _SNAPSHOTS, keyring, options.snapshot_chunk_bytes)
             meta = SnapshotMeta(index, term, Membership((member,)))
             snapshots.save(meta, write_state or (lambda _stream: None))
-            MemberFile(member.raft_id, Stage.MEMBER).write(files, folder / _MEMBER)
+            MemberFile(member.raft_id, MemberPhase.MEMBER).write(files, folder / _MEMBER)
         finally:
             lock.release()
     except OSError as error:
@@ -251,7 +248,7 @@ def prepare_joiner(folder: Path, raft_id: int, *, files: Files | None = None, un
         try:
             create_key_file(files, folder / _KEY, unlock_key)
             # Last: it is what makes the folder count.
-            MemberFile(raft_id, Stage.JOINING).write(files, folder / _MEMBER)
+            MemberFile(raft_id, MemberPhase.JOINING).write(files, folder / _MEMBER)
         finally:
             lock.release()
     except OSError as error:
@@ -265,7 +262,7 @@ def member_id(folder: Path, files: Files | None = None) -> int | None:
         MemberFileCorrupt: it cannot be read.
     """
     member = MemberFile.read(files or OsFiles(), folder / _MEMBER)
-    return member.raft_id if member is not None and member.stage is not Stage.FOUNDING else None
+    return member.raft_id if member is not None and member.stage is not MemberPhase.FOUNDING else None
 
 
 def _begin_folder(folder: Path, files: Files) -> FolderLock:
@@ -340,13 +337,13 @@ def _open_locked(
         recovered = RecoveredState(
             meta, state if snapshots.has_state(meta) else None, log.recover(meta.index, contents)
         )
-    elif member is not None and member.stage is Stage.JOINING:
+    elif member is not None and member.stage is MemberPhase.JOINING:
         recovered = RecoveredState(SnapshotMeta(0, 0, Membership(())), None, log.recover(0, contents))
     else:
         raise SnapshotCorrupt(folder / _SNAPSHOTS, 0, "this member had a snapshot, and there is none")
     snapshots.remove_leftovers()
     if member is None:
-        member = MemberFile(_only_member(folder, recovered.snapshot.membership), Stage.FOUNDING)
+        member = MemberFile(_only_member(folder, recovered.snapshot.membership), MemberPhase.FOUNDING)
     storage = Storage(folder, files, lock, log, snapshots, keyring, member, unlock_key)
     if recovered.snapshot.index:
         storage._graduate()  # noqa: SLF001  # a crash came before it was noted

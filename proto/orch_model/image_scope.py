@@ -25,13 +25,11 @@ class ImageScope:
 
     A limited user owns names of the form `STACK_NAME`, which is also what a stack file's builds get by default. The
     prefix alone would not do: `red` would cover `red-cache` and `red.example/web`, which others expect from a registry.
-
-    Attributes:
-        prefix: the caller's stack prefix; empty for a caller without limits.
-        reserved: repositories within the prefix that other stacks use.
     """
 
+    #: The caller's stack prefix; empty for a caller without limits.
     prefix: str = ""
+    #: Repositories within the prefix that other stacks use.
     reserved: tuple[str, ...] = ()
 
     def refusal(self, reference: str) -> tuple[str, str, str] | None:

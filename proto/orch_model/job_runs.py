@@ -56,9 +56,9 @@ def count_slots(service: Service, tasks: Iterable[Task]) -> Counter[SlotState]:
     return Counter(slot.state for slot in current_run(service, tasks).values())
 
 
-def retry_verdict(task: Task, attempts: Sequence[Task]) -> restart.Verdict:
+def retry_decision(task: Task, attempts: Sequence[Task]) -> restart.RestartDecision:
     """Applies the restart policy as of the task's end, so that a failure stays permanent when ``window`` passes."""
-    return restart.judge(task, attempts, task.spec.restart, task.status.timestamp_unix_ms)
+    return restart.decide_restart(task, attempts, task.spec.restart, task.status.timestamp_unix_ms)
 
 
 def _job_slot(attempts: list[Task]) -> JobSlot:
@@ -70,4 +70,4 @@ def _job_slot(attempts: list[Task]) -> JobSlot:
         if is_active(task):
             return JobSlot(SlotState.ACTIVE, task, attempts)
     last = attempts[-1]
-    return JobSlot(SlotState.RETRY if retry_verdict(last, attempts).restart else SlotState.FAILED, last, attempts)
+    return JobSlot(SlotState.RETRY if retry_decision(last, attempts).restart else SlotState.FAILED, last, attempts)

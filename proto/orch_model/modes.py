@@ -8,8 +8,8 @@ from orch_proto.specs_pb2 import ServiceSpec
 #: The fields of ``ServiceMode`` that make a service a job.
 JOB_MODES = ("replicated_job", "global_job")
 
+#: Which place of its service a task has: a number from 1, or of a global service the id of the node that it is for.
 Slot = int | str
-"""Which place of its service a task has: a number from 1, or of a global service the id of the node that it is for."""
 
 
 def slot_of(task: Task) -> Slot:
@@ -22,7 +22,7 @@ def is_global(service: Service) -> bool:
     return service.spec.mode.WhichOneof("mode") in ("global", "global_job")
 
 
-def wanted_tasks(service: Service) -> int | None:
+def desired_tasks(service: Service) -> int | None:
     """How many tasks a service is to have, or a job to complete; None until a global one's nodes are counted."""
     if service.spec.mode.HasField("replicated_job"):
         return service.spec.mode.replicated_job.total_completions

@@ -21,19 +21,16 @@ _PROGRAM_ENDS = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, Tas
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """What follows from the end of a task.
+class RestartDecision:
+    """What follows from the end of a task."""
 
-    Attributes:
-        restart: whether another one takes its slot.
-        delay_ms: how long that one waits in READY.
-        count: failures in a row, the ended task included; the replacement carries it.
-        reason: a sentence.
-    """
-
+    #: Whether another one takes its slot.
     restart: bool
+    #: How long that one waits in READY.
     delay_ms: int
+    #: Failures in a row, the ended task included; the replacement carries it.
     count: int
+    #: A sentence.
     reason: str
 
 
@@ -82,7 +79,7 @@ def _ran_ms(task: Task) -> int:
     return (container.finished_at_unix_ms or task.status.timestamp_unix_ms) - container.started_at_unix_ms
 
 
-def judge(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: int) -> Verdict:
+def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: int) -> RestartDecision:
     """What to do about a task that ended by itself.
 
     Args:
@@ -93,25 +90,27 @@ def judge(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: in
     """
     condition = policy.condition or RestartCondition.RESTART_CONDITION_ANY
     if condition == RestartCondition.RESTART_CONDITION_NONE:
-        return Verdict(restart=False, delay_ms=0, count=0, reason="its restart policy is none")
+        return RestartDecision(restart=False, delay_ms=0, count=0, reason="its restart policy is none")
     completed = task.status.state == TaskState.TASK_STATE_COMPLETE
     if completed and task.HasField("job_iteration"):
-        return Verdict(restart=False, delay_ms=0, count=0, reason="it completed, and it belongs to a job")
+        return RestartDecision(restart=False, delay_ms=0, count=0, reason="it completed, and it belongs to a job")
     if condition == RestartCondition.RESTART_CONDITION_ON_FAILURE and completed:
-        return Verdict(restart=False, delay_ms=0, count=0, reason="it completed, and its restart policy is on-failure")
+        return RestartDecision(
+            restart=False, delay_ms=0, count=0, reason="it completed, and its restart policy is on-failure"
+        )
     if was_lost(task) or task.status.state not in _PROGRAM_ENDS:
-        return Verdict(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
+        return RestartDecision(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
     if policy.max_attempts:
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)
         if done >= policy.max_attempts:
-            return Verdict(
+            return RestartDecision(
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, its restart policy's max_attempts"
             )
     crashed_late = _ran_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
     count = 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
     delay_ms = backoff_ms(policy, count)
     reason = f"task {state_reason(task)}"
-    return Verdict(restart=True, delay_ms=delay_ms, count=count, reason=reason)
+    return RestartDecision(restart=True, delay_ms=delay_ms, count=count, reason=reason)
 
 
 def state_reason(task: Task) -> str:

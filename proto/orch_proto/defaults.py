@@ -18,7 +18,7 @@ KIB: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Setting:
     """One row: the name by which documentation and errors call it, and why it is what it is."""
 
     group: str
@@ -29,21 +29,21 @@ class Entry:
     reason: str
 
 
-_ENTRIES: list[Entry] = []
+_ENTRIES: list[Setting] = []
 
 
 def _integer(group: str, name: str, value: int, unit: Unit, kind: Kind, reason: str) -> int:  # noqa: PLR0917 - a table row
-    _ENTRIES.append(Entry(group, name, value, unit, kind, reason))
+    _ENTRIES.append(Setting(group, name, value, unit, kind, reason))
     return value
 
 
 def _real(group: str, name: str, value: float, unit: Unit, kind: Kind, reason: str) -> float:  # noqa: PLR0917 - a table row
-    _ENTRIES.append(Entry(group, name, value, unit, kind, reason))
+    _ENTRIES.append(Setting(group, name, value, unit, kind, reason))
     return value
 
 
 def _text(group: str, name: str, value: str, reason: str) -> str:
-    _ENTRIES.append(Entry(group, name, value, "", "default", reason))
+    _ENTRIES.append(Setting(group, name, value, "", "default", reason))
     return value
 
 
@@ -561,4 +561,4 @@ DEPLOY_STARTUP_WAIT_MS: Final = _integer(
     _G, "wait for a restart during startup", 60_000, "ms", "default", "the same, for a crash while other services start"
 )
 
-TABLE: Final[tuple[Entry, ...]] = tuple(_ENTRIES)
+TABLE: Final[tuple[Setting, ...]] = tuple(_ENTRIES)

@@ -10,7 +10,7 @@ import sys
 from itertools import groupby
 from pathlib import Path
 
-from orch_proto.defaults import KIB, MIB, TABLE, Entry
+from orch_proto.defaults import KIB, MIB, TABLE, Setting
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "defaults.md"
 
@@ -30,7 +30,7 @@ def _shown_bytes(value: float) -> str:
     return f"{value:,} bytes"
 
 
-def shown_value(entry: Entry) -> str:
+def shown_value(entry: Setting) -> str:
     """The value as a person would write it: ``5 s`` for 5000 ms, ``10 MiB`` for its bytes, a count as it is."""
     value = entry.value
     if isinstance(value, str):

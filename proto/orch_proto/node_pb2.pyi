@@ -1512,7 +1512,7 @@ Global___ImageImportCall: _TypeAlias = ImageImportCall  # noqa: Y015
 
 @_typing.final
 class ImageBuildCall(_message.Message):
-    """Followed by the conversation of orch_proto/build_session.py, whose bytes travel in data frames both ways."""
+    """Followed by the conversation of orch_model/build/session.py, whose bytes travel in data frames both ways."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1715,7 +1715,7 @@ class RelayCall(_message.Message):
     REGISTRY_CHECK_FIELD_NUMBER: _builtins.int
     IMAGE_PRUNE_FIELD_NUMBER: _builtins.int
     stack_prefix: _builtins.str
-    """Set by the manager for the image calls of a limited user (orch_proto/image_scope.py)."""
+    """Set by the manager for the image calls of a limited user (orch_model/image_scope.py)."""
     @_builtins.property
     def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property

@@ -395,7 +395,7 @@ class EngineDescription(_message.Message):
     """"1", "2", "hybrid" """
     storage_driver: _builtins.str
     protocol_version: _builtins.int
-    """Determines which tasks the agent can run (`orch_proto.compatibility`)."""
+    """Determines which tasks the agent can run (`orch_model.compatibility`)."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -448,7 +448,7 @@ class NodeDescription(_message.Message):
     def engine(self) -> Global___EngineDescription: ...
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What a network may need of the node: "macvlan", "wireguard", "link:eth0" (`orch_proto.network_needs`)."""
+        """What a network may need of the node: "macvlan", "wireguard", "link:eth0" (`orch_model.network.features`)."""
 
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -75,21 +75,18 @@ class Variants:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
-    """One row.
+class AccessRule:
+    """One row."""
 
-    Attributes:
-        callers: who may call the method.
-        writes: whether it changes something: then every call leaves an audit line.
-        tell: names what a request is about, for the audit line; never a secret's data, never a token.
-        narrow: who may make this very request, where that depends on what is in it.
-        is_write: whether this very request changes something, where that depends on what is in it.
-    """
-
+    #: Who may call the method.
     callers: Callers
+    #: Whether it changes something: then every call leaves an audit line.
     writes: bool = False
+    #: Names what a request is about, for the audit line; never a secret's data, never a token.
     tell: Callable[[Any], str] = lambda _request: ""
+    #: Who may make this very request, where that depends on what is in it.
     narrow: Variants | None = None
+    #: Whether this very request changes something, where that depends on what is in it.
     is_write: Callable[[Any], bool] | None = None
 
 
@@ -157,17 +154,17 @@ def _tell_call(request: control.CallNodesRequest) -> str:
     return f"{request.call.WhichOneof('call')} on node {request.node or '(all)'}"
 
 
-def _read(callers: Callers = Callers.READERS) -> Rule:
-    return Rule(callers)
+def _read(callers: Callers = Callers.READERS) -> AccessRule:
+    return AccessRule(callers)
 
 
-def _write(callers: Callers, tell: Callable[[Any], str] = lambda _request: "", **options: Any) -> Rule:
-    return Rule(callers, writes=True, tell=tell, **options)
+def _write(callers: Callers, tell: Callable[[Any], str] = lambda _request: "", **options: Any) -> AccessRule:
+    return AccessRule(callers, writes=True, tell=tell, **options)
 
 
 # ---- the table -------------------------------------------------------------------------------------
 
-_CONTROL: Final[Mapping[str, Rule]] = {
+_CONTROL: Final[Mapping[str, AccessRule]] = {
     "ApplyStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.spec.name}"),
     "PlanStack": _read(),
     "RemoveStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.name}"),
@@ -217,7 +214,7 @@ _CONTROL: Final[Mapping[str, Rule]] = {
         narrow=Variants(_node_relay, _NODE_RELAYS),
     ),
 }
-_CA: Final[Mapping[str, Rule]] = {
+_CA: Final[Mapping[str, AccessRule]] = {
     # Managers forward those of others.
     "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.ANYBODY_KNOWN),
     "IssueNodeCertificate": _write(
@@ -232,8 +229,8 @@ _CA: Final[Mapping[str, Rule]] = {
     "RotateRoot": _write(Callers.ADMINS, lambda _request: "the root certificate"),
     "RootStatus": _read(),
 }
-_DISPATCHER: Final[Mapping[str, Rule]] = {"Attach": _read(Callers.NODES | Callers.LOCAL)}
-_RELAY: Final[Mapping[str, Rule]] = {
+_DISPATCHER: Final[Mapping[str, AccessRule]] = {"Attach": _read(Callers.NODES | Callers.LOCAL)}
+_RELAY: Final[Mapping[str, AccessRule]] = {
     "Open": _read(Callers.NODES | Callers.LOCAL),
     # The manager looks further: the node must need the image.
     "FetchImage": _read(Callers.NODES | Callers.LOCAL),
@@ -241,7 +238,7 @@ _RELAY: Final[Mapping[str, Rule]] = {
     # The manager looks further: the node must be a manager's, or be building for somebody.
     "BuildLogin": _read(Callers.NODES | Callers.LOCAL),
 }
-_RAFT: Final[Mapping[str, Rule]] = {
+_RAFT: Final[Mapping[str, AccessRule]] = {
     "Stream": _read(Callers.MANAGER),
     "Snapshot": _read(Callers.MANAGER),
     "Join": _write(Callers.MANAGER, lambda request: f"node {request.node_id} at {request.address}"),
@@ -249,7 +246,7 @@ _RAFT: Final[Mapping[str, Rule]] = {
     "ResolveAddress": _read(Callers.MANAGER),
 }
 #: The daemon listens on a unix socket only.
-_DAEMON: Final[Mapping[str, Rule]] = {
+_DAEMON: Final[Mapping[str, AccessRule]] = {
     "NodeInfo": _read(Callers.LOCAL),
     "InitCluster": _write(Callers.LOCAL),
     "JoinCluster": _write(Callers.LOCAL, lambda request: f"through {request.remote_address}"),
@@ -259,13 +256,13 @@ _DAEMON: Final[Mapping[str, Rule]] = {
     "RestoreCluster": _write(Callers.LOCAL),
     "Shutdown": _write(Callers.LOCAL),
 }
-_HEALTH: Final[Mapping[str, Rule]] = {
+_HEALTH: Final[Mapping[str, AccessRule]] = {
     "Check": _read(Callers.ANYBODY_KNOWN),
     "List": _read(Callers.ANYBODY_KNOWN),
     "Watch": _read(Callers.ANYBODY_KNOWN),
 }
 
-RULES: Final[Mapping[str, Rule]] = {
+RULES: Final[Mapping[str, AccessRule]] = {
     f"/{service}/{method}": rule
     for service, methods in {
         "orch.v1.Control": _CONTROL,

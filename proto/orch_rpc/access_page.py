@@ -11,7 +11,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from orch_rpc.access import RULES, Callers, Rule
+from orch_rpc.access import RULES, AccessRule, Callers
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "access.md"
 HEAD: Final = """\
@@ -38,7 +38,7 @@ _COLUMNS: Final = (
 )
 
 
-def _row(path: str, rule: Rule) -> str:
+def _row(path: str, rule: AccessRule) -> str:
     notes = ["writes"] if rule.writes else []
     if rule.narrow is not None:
         notes.append("by content")

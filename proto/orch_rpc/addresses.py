@@ -18,14 +18,11 @@ _LAST_PORT: Final = 65_535
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a manager listens, or is reached.
+    """Where a manager listens, or is reached."""
 
-    Attributes:
-        host: an IPv4 or IPv6 address without brackets, or a name.
-        port: of the mutually authenticated server.
-    """
-
+    #: An IPv4 or IPv6 address without brackets, or a name.
     host: str
+    #: Of the mutually authenticated server.
     port: int = defaults.MANAGER_PORT
 
     def __str__(self) -> str:

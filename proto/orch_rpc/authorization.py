@@ -19,7 +19,7 @@ import grpc
 import grpc.aio
 
 from orch_proto.node_pb2 import RelayOutput
-from orch_rpc.access import RULES, Callers, Rule, set_of, who_may
+from orch_rpc.access import RULES, AccessRule, Callers, set_of, who_may
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, caller_of, peer_of
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
@@ -35,16 +35,13 @@ else:
 
 @dataclass(slots=True)
 class Call:
-    """A call that is being answered.
+    """A call that is being answered."""
 
-    Attributes:
-        method: "Control/ApplyStack".
-        caller: on whose behalf.
-        subject: what it is about, for the audit line.
-    """
-
+    #: "Control/ApplyStack".
     method: str
+    #: On whose behalf.
     caller: Caller
+    #: What it is about, for the audit line.
     subject: str = ""
 
     def about(self, subject: str) -> None:
@@ -97,24 +94,21 @@ def _no_scope(caller: Caller, method: str, _request: Any) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """What a server knows beyond the table.
+    """What a server knows beyond the table."""
 
-    Attributes:
-        cluster_id: certificates of another cluster are refused, whatever their issuer; empty: any.
-        is_removed: whether a node was removed from the cluster; its certificate then opens nothing.
-        is_demoted: whether a node is a worker by now: a manager's certificate that it may still have then opens nothing
-            but consensus, which has its own members, and whose followers may not know yet who was promoted.
-        check_scope: refuses (PermissionDenied) a request of a user who is limited to some stacks; given the caller, the
-            method ("Control/ApplyStack") and the request. Called for reads too, and for every message of a stream.
-        audit: where entries go.
-        clock_unix_ms: the time.
-    """
-
+    #: Certificates of another cluster are refused, whatever their issuer; empty: any.
     cluster_id: str = ""
+    #: Whether a node was removed from the cluster; its certificate then opens nothing.
     is_removed: Callable[[str], bool] = _no_node
+    #: Whether a node is a worker by now: a manager's certificate that it may still have then opens nothing but
+    #: consensus, which has its own members, and whose followers may not know yet who was promoted.
     is_demoted: Callable[[str], bool] = _no_node
+    #: Refuses (PermissionDenied) a request of a user who is limited to some stacks; given the caller, the method
+    #: ("Control/ApplyStack") and the request. Called for reads too, and for every message of a stream.
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
+    #: Where entries go.
     audit: Callable[[AuditEntry], None] = record
+    #: The time.
     clock_unix_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
 
 
@@ -139,7 +133,7 @@ class Authorization(_Interceptor):
             return None
         path = str(handler_call_details.method)
         method = path.removeprefix("/").removeprefix("orch.v1.")
-        rule = RULES.get(path, Rule(Callers.NOBODY))
+        rule = RULES.get(path, AccessRule(Callers.NOBODY))
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             # What is passed on to the leader stays bytes here; the leader looks into it, and leaves the audit line.
@@ -208,7 +202,7 @@ class _Guard:
         self,
         policy: Policy,
         method: str,
-        rule: Rule,
+        rule: AccessRule,
         behaviour: Callable[[Any, Any], Any],
         *,
         one_request: bool,

@@ -22,14 +22,11 @@ _TODO: Final = "name a whole file that orch cluster backup made"
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A whole backup, checked.
+    """A whole backup, checked."""
 
-    Attributes:
-        header: what it says of itself.
-        data: a snapshot of the store.
-    """
-
+    #: What it says of itself.
     header: control.BackupHeader
+    #: A snapshot of the store.
     data: bytes
 
 

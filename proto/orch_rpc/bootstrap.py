@@ -13,17 +13,14 @@ from orch_rpc.tokens import JoinToken, new_secret
 
 
 @dataclass(frozen=True, slots=True)
-class FoundedTrust:
-    """What `found_trust` makes.
+class ClusterTrust:
+    """What `bootstrap_trust` makes."""
 
-    Attributes:
-        root_ca: goes into the Cluster object; it holds the root's key.
-        node_certificate: goes into the founder's Node object.
-        identity: goes onto the founder's disk.
-    """
-
+    #: Goes into the Cluster object; it holds the root's key.
     root_ca: RootCa
+    #: Goes into the founder's Node object.
     node_certificate: NodeCertificate
+    #: Goes onto the founder's disk.
     identity: Identity
 
     def __repr__(self) -> str:
@@ -40,7 +37,7 @@ class FoundedTrust:
         return JoinToken(self.root_ca.certificate_digest, self.root_ca.join_tokens.manager).to_text()
 
 
-def found_trust(cluster_id: str, node_id: str, *, now_unix_ms: int, lifetime_ms: int = 0) -> FoundedTrust:
+def bootstrap_trust(cluster_id: str, node_id: str, *, now_unix_ms: int, lifetime_ms: int = 0) -> ClusterTrust:
     """Makes a cluster's root and tokens, and the founder's identity.
 
     Args:
@@ -61,7 +58,7 @@ def found_trust(cluster_id: str, node_id: str, *, now_unix_ms: int, lifetime_ms:
         now_unix_ms=now_unix_ms,
     )
     identity = Identity(certificate, key, authority.certificate_pem)
-    return FoundedTrust(
+    return ClusterTrust(
         root_ca=RootCa(
             certificate_pem=authority.certificate_pem,
             key_pem=authority.key_pem,

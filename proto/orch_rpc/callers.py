@@ -54,26 +54,23 @@ _NODE_KINDS: Final = {CertificateRole.MANAGER: CallerKind.MANAGER, CertificateRo
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The one on whose behalf a call is answered.
+    """The one on whose behalf a call is answered."""
 
-    Attributes:
-        kind: see there.
-        id: node id, or name of a user; empty for local and anonymous callers.
-        cluster_id: of which cluster; empty for local and anonymous callers.
-        user_role: of a user.
-        stack_prefix: of a user whose role is limited to stacks whose names begin so; empty: not limited.
-        not_after_unix_ms: when the certificate ends; 0 without one.
-        forwarded_by: id of the manager that passed the call on; empty when it came directly.
-        address: where the original caller connected from: "10.0.0.7:41234", or "unix" for the local socket.
-    """
-
+    #: See there.
     kind: CallerKind
+    #: Node id, or name of a user; empty for local and anonymous callers.
     id: str = ""
+    #: Of which cluster; empty for local and anonymous callers.
     cluster_id: str = ""
+    #: Of a user.
     user_role: UserRole | None = None
+    #: Of a user whose role is limited to stacks whose names begin so; empty: not limited.
     stack_prefix: str = ""
+    #: When the certificate ends; 0 without one.
     not_after_unix_ms: int = 0
+    #: Id of the manager that passed the call on; empty when it came directly.
     forwarded_by: str = ""
+    #: Where the original caller connected from: "10.0.0.7:41234", or "unix" for the local socket.
     address: str = field(default="", compare=False)
 
     def __str__(self) -> str:

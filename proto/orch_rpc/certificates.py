@@ -56,35 +56,29 @@ class CertificateRole(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Whom a certificate is for.
+    """Whom a certificate is for."""
 
-    Attributes:
-        name: node id, or name of a user.
-        role: what it may be.
-        cluster_id: of which cluster.
-        stack_prefix: of a user with the role deploy: only stacks whose names begin so; empty: all.
-    """
-
+    #: Node id, or name of a user.
     name: str
+    #: What it may be.
     role: CertificateRole
+    #: Of which cluster.
     cluster_id: str
+    #: Of a user with the role deploy: only stacks whose names begin so; empty: all.
     stack_prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFacts:
-    """What a certificate says.
+    """What a certificate says."""
 
-    Attributes:
-        subject: whom it is for.
-        not_before_unix_ms: begin of its life.
-        not_after_unix_ms: end of its life.
-        issuer_key_id: key identifier of the key that signed it (RFC 5280, 4.2.1.1), as hexadecimal digits.
-    """
-
+    #: Whom it is for.
     subject: Subject
+    #: Begin of its life.
     not_before_unix_ms: int
+    #: End of its life.
     not_after_unix_ms: int
+    #: Key identifier of the key that signed it (RFC 5280, 4.2.1.1), as hexadecimal digits.
     issuer_key_id: str
 
 
@@ -162,17 +156,14 @@ def _load_request(request_pem: bytes) -> x509.CertificateSigningRequest:
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """A root that can sign: the certificate, its key, and under a rotation what links it to the root before it.
+    """A root that can sign: the certificate, its key, and under a rotation what links it to the root before it."""
 
-    Attributes:
-        certificate_pem: self-signed.
-        key_pem: its key.
-        cross_signed_pem: the same key certified by the root before it; goes along with what is issued, so that those
-            who know only that one trust it too.
-    """
-
+    #: self-signed.
     certificate_pem: bytes
+    #: Its key.
     key_pem: bytes
+    #: The same key certified by the root before it; goes along with what is issued, so that those who know only that
+    #: one trust it too.
     cross_signed_pem: bytes = b""
 
     def __repr__(self) -> str:

@@ -46,19 +46,17 @@ def _now_unix_ms() -> int:
 class Identity:
     """Who a node, or a user, is.
 
-    Attributes:
-        certificate_pem: the certificate, and what links it to an older root.
-        key_pem: its private key.
-        roots_pem: the roots that are trusted, one or several.
-        facts: what the certificate says.
-
     Raises:
         InvalidArgument: when made of parts that do not belong together.
     """
 
+    #: The certificate, and what links it to an older root.
     certificate_pem: bytes
+    #: Its private key.
     key_pem: bytes = field(repr=False)
+    #: The roots that are trusted, one or several.
     roots_pem: bytes
+    #: What the certificate says.
     facts: CertificateFacts = field(init=False)
 
     def __post_init__(self) -> None:

@@ -25,14 +25,11 @@ _DIGEST_BITS: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """A token, taken apart. Its secret is in no representation of it.
+    """A token, taken apart. Its secret is in no representation of it."""
 
-    Attributes:
-        root_digest: SHA-256 of the root certificate, hexadecimal.
-        secret: what the manager compares.
-    """
-
+    #: SHA-256 of the root certificate, hexadecimal.
     root_digest: str
+    #: What the manager compares.
     secret: str
 
     def __repr__(self) -> str:

@@ -54,8 +54,8 @@ FILES = 200
 FILE_BYTES = 10_000
 ORCH = "orch"
 
+#: Builds once; given words for the command line such as `--no-cache`.
 Build = Callable[..., object]
-"""Builds once; given words for the command line such as `--no-cache`."""
 
 
 def make_context(folder: Path, base: str) -> None:

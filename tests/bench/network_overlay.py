@@ -41,8 +41,8 @@ while True:
         while data := peer.recv(16):
             peer.send(data)
 """
+#: By name: the namespace of the client, that of the server, the server's address.
 Ways = dict[str, tuple[str, str, str]]
-"""By name: the namespace of the client, that of the server, the server's address."""
 
 
 def main() -> None:

@@ -246,16 +246,13 @@ def _config(answer: Any) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Ran:
-    """What is left of a run.
+    """What is left of a run."""
 
-    Attributes:
-        history: what the clients saw, the last reads included.
-        clients: who they were.
-        last_reads_failed: how many of the reads at the end had no answer.
-    """
-
+    #: What the clients saw, the last reads included.
     history: History
+    #: Who they were.
     clients: list[Client]
+    #: How many of the reads at the end had no answer.
     last_reads_failed: int = 0
 
     def assert_linearizable(self) -> None:

@@ -27,8 +27,8 @@ UNREACHABLE = "unreachable"
 OPTIONAL_CONNECT_S = 2.0
 #: How long a datagram may stay unanswered after a later one of its flow was answered.
 REORDER_S = 2.0
+#: How long a request may take to be connected and to be answered; the kernel asks again after 1, 3, 7, 15 and 31 s.
 CONNECT_S, ANSWER_S = 45.0, 20.0
-"""How long a request may take to be connected and to be answered; the kernel asks again after 1, 3, 7, 15 and 31 s."""
 
 
 @dataclass

@@ -20,22 +20,19 @@ from orch_proto import objects_pb2, types_pb2
 
 @dataclass(frozen=True)
 class Tables:
-    """The entries of one network on one node, in words.
+    """The entries of one network on one node, in words."""
 
-    Attributes:
-        links: the ids of the tasks that have one.
-        routes: the addresses of tasks, here and elsewhere.
-        neighbours: the addresses of tasks here, and of nodes that have others.
-        forwarding: the addresses of these nodes.
-        slots: how many slots of virtual addresses lead to each task.
-        strangers: who has asked or answered in a tracked connection and is nobody's address.
-    """
-
+    #: The ids of the tasks that have one.
     links: frozenset[str]
+    #: The addresses of tasks, here and elsewhere.
     routes: frozenset[str]
+    #: The addresses of tasks here, and of nodes that have others.
     neighbours: frozenset[str]
+    #: The addresses of these nodes.
     forwarding: frozenset[str]
+    #: How many slots of virtual addresses lead to each task.
     slots: Counter[str]
+    #: Who has asked or answered in a tracked connection and is nobody's address.
     strangers: frozenset[str] = frozenset()
 
     def difference(self, found: Tables) -> dict[str, object]:

@@ -17,8 +17,8 @@ from orch_proto import objects_pb2, types_pb2
 
 PORT = 8090
 PER_SECOND = 100.0
+#: Requests of each load in the short form, however fast the change is.
 LEAST = 100
-"""Requests of each load in the short form, however fast the change is."""
 STACK = """
 services:
   web:

@@ -9,8 +9,8 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+#: The time of every file of the folder: whether it is kept tells apart what was copied from what was made.
 LONG_AGO_S = 981173106
-"""The time of every file of the folder: whether it is kept tells apart what was copied from what was made."""
 
 TEXTS = {
     "a.txt": "a\n",

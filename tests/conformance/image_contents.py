@@ -18,8 +18,8 @@ _SETTINGS = (
     *("Cmd", "Entrypoint", "Env", "ExposedPorts", "Healthcheck", "Labels", "OnBuild", "Shell", "StopSignal", "User"),
     *("Volumes", "WorkingDir"),
 )
+#: 2010: nothing that a build makes is older.
 _OLD_S = 1_262_304_000
-"""2010: nothing that a build makes is older."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,7 +69,7 @@ def no_file(path: str, _limit: int) -> bytes:
 
 
 def stack(source: str) -> StackSpec:
-    spec = loader.load_stack([SourceFile("s.yml", source)], loader.Options("/nonexistent", {}, "s"), no_file).spec
+    spec = loader.load_stack([SourceFile("s.yml", source)], loader.LoadOptions("/nonexistent", {}, "s"), no_file).spec
     list(validation.stack(spec))
     return spec
 

@@ -31,18 +31,15 @@ class Verdict(Enum):
 
 @dataclass(frozen=True)
 class Finding(Generic[S]):
-    """The end of a search.
+    """The end of a search."""
 
-    Attributes:
-        verdict: the answer.
-        order: operations in an order that obeys the model: all of them, or as many as were ever reached.
-        state: after ``order``.
-        configurations: how many were looked at.
-    """
-
+    #: The answer.
     verdict: Verdict
+    #: Operations in an order that obeys the model: all of them, or as many as were ever reached.
     order: list[Operation]
+    #: After ``order``.
     state: S
+    #: How many were looked at.
     configurations: int
 
 

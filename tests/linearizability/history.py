@@ -39,30 +39,27 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True)
 class Operation:
-    """One call of one client.
+    """One call of one client."""
 
-    Attributes:
-        client: who asked, for people.
-        action: what was asked for.
-        key: of which object; what has different keys is independent. Empty for sets.
-        invoked_ns: when it was asked.
-        answered_ns: when the answer came; NEVER_NS for an unknown outcome.
-        outcome: the answer.
-        value: written or read; for sets the element added.
-        base: the version that a write was based on; 0: whatever it is.
-        version: the version that was made or read; 0: none was told.
-        elements: what a list held.
-    """
-
+    #: Who asked, for people.
     client: str
+    #: What was asked for.
     action: Action
+    #: Of which object; what has different keys is independent. Empty for sets.
     key: str
+    #: When it was asked.
     invoked_ns: int
+    #: When the answer came; NEVER_NS for an unknown outcome.
     answered_ns: int
+    #: The answer.
     outcome: Outcome = Outcome.DONE
+    #: Written or read; for sets the element added.
     value: str = ""
+    #: The version that a write was based on; 0: whatever it is.
     base: int = 0
+    #: The version that was made or read; 0: none was told.
     version: int = 0
+    #: What a list held.
     elements: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:

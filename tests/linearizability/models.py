@@ -42,16 +42,13 @@ class Model(Protocol[S]):
 
 @dataclass(frozen=True)
 class RegisterState:
-    """An object with a version, or none.
+    """An object with a version, or none."""
 
-    Attributes:
-        value: what it holds; None while there is no object.
-        version: of the object; 0 while nobody was told it.
-        above: the version is higher than this one; versions never fall, over removals as well.
-    """
-
+    #: What it holds; None while there is no object.
     value: str | None = None
+    #: Of the object; 0 while nobody was told it.
     version: int = 0
+    #: The version is higher than this one; versions never fall, over removals as well.
     above: int = 0
 
 

@@ -34,7 +34,7 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
 from orch_network.loop import Loop
 from orch_network.protocol import Endpoint, Network, PublishedPort, Remote, Service, Task, TaskAddress
-from orch_network.server.engine import Engine, Places
+from orch_network.server.engine import NetworkController, NetworkPaths
 from orch_network.server.reconcile import reconcile, remove_everything, restore
 
 _CLONE_NEWNS, _MS_PRIVATE_REC = 0x20000, 0x44000
@@ -122,13 +122,13 @@ class _Disk:
         return getattr(os, name)
 
 
-def make_engine(root: str) -> Engine:
+def make_engine(root: str) -> NetworkController:
     """The process' parts, as at its start, and what it does first."""
     failures: list[Exception] = []
     loop = Loop(failures.append)
     counters = Counters()
-    engine = Engine(
-        places=Places(root),
+    engine = NetworkController(
+        places=NetworkPaths(root),
         loop=loop,
         store=store.WantedStore(f"{root}/wanted", lambda _path, failure: failures.append(failure)),
         keeper=KeeperStore(None, failures.append),
@@ -140,10 +140,10 @@ def make_engine(root: str) -> Engine:
     return engine
 
 
-def story(root: str) -> list[Callable[[Engine], object]]:
+def story(root: str) -> list[Callable[[NetworkController], object]]:
     """What happens to a node: networks, tasks, services and ports come, change and go; somebody deletes things."""
 
-    def break_things(_engine: Engine) -> None:
+    def break_things(_engine: NetworkController) -> None:
         for words in (
             "ip route flush 10.0.1.11/32",
             "ip neigh flush nud permanent",
@@ -154,7 +154,7 @@ def story(root: str) -> list[Callable[[Engine], object]]:
             command = ["nsenter", f"--net={root}/netns/net-net1", "--", *words.split()]
             subprocess.run(command, check=False, stderr=subprocess.DEVNULL)
 
-    def fill_pool(engine: Engine) -> None:
+    def fill_pool(engine: NetworkController) -> None:
         engine.pool.expect(engine.routers["net2"])
         for _ in range(limits.POOL_SIZE + 2):
             engine.pool.refill_one()
@@ -162,7 +162,7 @@ def story(root: str) -> list[Callable[[Engine], object]]:
     def task(task_id: str, *addresses: tuple[str, str]) -> Task:
         return Task(task_id, tuple(TaskAddress(*each) for each in addresses), addresses[0][0])
 
-    def attach(engine: Engine, task: Task) -> None:
+    def attach(engine: NetworkController, task: Task) -> None:
         engine.attach(task)
         engine.settle_attached()
 
@@ -185,7 +185,7 @@ def story(root: str) -> list[Callable[[Engine], object]]:
     ]
 
 
-def play(engine: Engine, root: str, begin: int) -> None:
+def play(engine: NetworkController, root: str, begin: int) -> None:
     """Do the rest of the story; what fails is asked again, as the agent does."""
     for number, act in list(enumerate(story(root)))[begin:]:
         Path(root, "progress").write_text(str(number), encoding="ascii")
@@ -251,7 +251,7 @@ def _task_links(found: dict[str, Any]) -> set[str]:
     }
 
 
-def finish(engine: Engine, root: str) -> dict[str, object]:
+def finish(engine: NetworkController, root: str) -> dict[str, object]:
     """The next pass mends all, the one after finds nothing; then everything goes."""
     engine.pool.close()
     reconcile(engine)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 A, PTR, MX, AAAA, SRV = 1, 12, 15, 28, 33
+#: A question for example.com, behind its id.
 _EXAMPLE = bytes.fromhex("01000001000000000000") + b"\7example\3com\0\0\1\0\1"
-"""A question for example.com, behind its id."""
 NOERROR, SERVFAIL, NXDOMAIN = 0, 2, 3
 WEB = service("web", "10.0.1.2", ("w1", "10.0.1.11"), ("w2", "10.0.1.12"), aliases=("www",))
 

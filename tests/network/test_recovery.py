@@ -14,7 +14,7 @@ import pytest
 
 from network.netlab import BACK, FRONT, addresses, ask, resolve, service, task, tool, until
 from orch_network.client import NetworkClient
-from orch_network.errors import Conflict, ConnectionLost, InvalidRequest, NetworkFailure, NotFound
+from orch_network.errors import Conflict, ConnectionLost, InvalidRequest, NetworkFailure, UnknownObject
 from orch_network.protocol import PublishedPort
 from orch_network.store import WantedStore
 
@@ -358,7 +358,7 @@ def test_bad_requests_are_refused_and_change_nothing(lab: Lab, net: NetworkClien
         (InvalidRequest, "is not an IPv4 subnet", {"op": "network_set", "network": _network(subnet="10.0.1.0")}),
         (InvalidRequest, "not a host address", {"op": "network_set", "network": _network(gateway="10.9.9.9")}),
         (InvalidRequest, "is not an id", {"op": "detach", "task_id": "../../etc"}),
-        (NotFound, "network net9", {"op": "attach", "task": _task("b", "net9", "10.0.1.6")}),
+        (UnknownObject, "network net9", {"op": "attach", "task": _task("b", "net9", "10.0.1.6")}),
         (InvalidRequest, "is not a task's address", {"op": "attach", "task": _task("b", "net1", "10.7.0.6")}),
         (InvalidRequest, "is not a task's address", {"op": "attach", "task": _task("b", "net1", "10.0.1.1")}),
         (Conflict, "belongs to task a", {"op": "attach", "task": _task("b", "net1", "10.0.1.5")}),

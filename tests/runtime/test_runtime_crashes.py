@@ -15,7 +15,7 @@ import pytest
 
 from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
-from orch_runtime.errors import Refused, Unavailable
+from orch_runtime.errors import SupervisorRefused, Unavailable
 from orch_runtime.keeper import sealed_program
 from orch_runtime.plan import Plan
 from orch_runtime.protocol import ContainerState
@@ -225,7 +225,7 @@ def test_shutdown_is_refused_while_containers_run(own_node: RuntimeNode) -> None
     """A shutdown that is not forced leaves running containers alone."""
     with own_node.client() as client:
         client.run(own_node.plan(["sleep", "100"]))
-        with pytest.raises(Refused):
+        with pytest.raises(SupervisorRefused):
             client.shutdown()
         assert client.list()[0].status == "running"
 

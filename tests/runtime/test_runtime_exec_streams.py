@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from orch_runtime.client import RuntimeClient
-from orch_runtime.errors import InvalidConfig, NotFound
+from orch_runtime.errors import ContainerNotFound, InvalidConfig
 from orch_runtime.plan import Plan
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
@@ -110,7 +110,7 @@ def test_signal_reaches_the_command(client: RuntimeClient, sleeper: Plan) -> Non
     terminal = Terminal(client, sleeper["id"], ["sleep", "60"])
     client.call("exec-signal", exec=terminal.seq, signal=15)
     assert client.wait(terminal.seq)["exit_code"] == 128 + 15
-    with pytest.raises(NotFound):
+    with pytest.raises(ContainerNotFound):
         client.call("exec-signal", exec=terminal.seq, signal=15)
     terminal.close()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from orch_runtime.client import RuntimeClient
-from orch_runtime.errors import KernelError, Refused
+from orch_runtime.errors import KernelError, SupervisorRefused
 from orch_runtime.supervisor.engine import MAX_IN_FLIGHT
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
@@ -90,7 +90,7 @@ def _run_until_refused(node: RuntimeNode, client: RuntimeClient) -> list[str]:
         plan = node.plan(["sh", "-c", "while ! test -e /go; do sleep 0.05; done; exit 5"])
         try:
             client.run(plan)
-        except Refused as error:
+        except SupervisorRefused as error:
             assert "LimitNOFILE" in str(error)  # noqa: PT017 -- others are not expected
             return running
         running.append(plan["id"])
@@ -107,7 +107,7 @@ def test_really_no_more_open_files(own_node: RuntimeNode) -> None:
         before = resource.prlimit(supervisor, resource.RLIMIT_NOFILE)
         resource.prlimit(supervisor, resource.RLIMIT_NOFILE, (3, before[1]))
         os.kill(pid, signal.SIGUSR1)
-        with pytest.raises(Refused, match="LimitNOFILE"):
+        with pytest.raises(SupervisorRefused, match="LimitNOFILE"):
             client.run(own_node.plan(["true"]))
         resource.prlimit(supervisor, resource.RLIMIT_NOFILE, before)
         with own_node.client() as other:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from orch_runtime.client import RuntimeClient
-from orch_runtime.errors import KernelError, Refused, WrongState
+from orch_runtime.errors import KernelError, SupervisorRefused, WrongState
 from orch_runtime.protocol import OomEvent
 from runtime.runtime_node import RuntimeNode, wait_for
 
@@ -126,7 +126,7 @@ def test_a_memory_limit_below_use_is_refused(node: RuntimeNode, client: RuntimeC
     plan = node.plan(["sh", "-c", script])
     client.run(plan)
     wait_for(lambda: client.stats([plan["id"]])[0].memory_rss_bytes > 25 << 20, "it holds memory")
-    with pytest.raises(Refused, match="MiB of memory"):
+    with pytest.raises(SupervisorRefused, match="MiB of memory"):
         client.update(plan["id"], {"memory_bytes": 16 << 20, "memory_swap_bytes": 32 << 20, "pids_max": 33})
     assert client.stats([plan["id"]])[0].pids_limit != 33
     for memory in (64 << 20, 48 << 20, 96 << 20):

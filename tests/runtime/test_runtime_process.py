@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orch_runtime.client import RuntimeClient
-from orch_runtime.errors import AlreadyExists, NotFound, StartFailed, WrongState
+from orch_runtime.errors import ContainerExists, ContainerNotFound, StartFailed, WrongState
 from runtime.runtime_node import RuntimeNode, first_exit, wait_for
 
 
@@ -45,7 +45,7 @@ def test_exit_codes(node: RuntimeNode, client: RuntimeClient) -> None:
         assert (state.status, state.exit_code, state.exit_known) == ("exited", code, True)
         assert state.created_at_unix_ms <= state.started_at_unix_ms <= state.finished_at_unix_ms
         client.delete(plan["id"])
-        with pytest.raises(NotFound):
+        with pytest.raises(ContainerNotFound):
             client.state(plan["id"])
 
 
@@ -184,12 +184,12 @@ def test_requests_are_idempotent(node: RuntimeNode, client: RuntimeClient) -> No
     plan = node.plan(["sleep", "100"], container_id="twice")
     first = client.run(plan)
     assert client.run(plan).pid == first.pid
-    with pytest.raises(AlreadyExists):
+    with pytest.raises(ContainerExists):
         client.run(node.plan(["sleep", "101"], container_id="twice"))
     with pytest.raises(WrongState):
         client.delete("twice")
     client.delete("twice", force=True)
-    with pytest.raises(NotFound):
+    with pytest.raises(ContainerNotFound):
         client.delete("twice")
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from building import FolderBuilder
 from orch_agent.image_jobs import build_session
-from orch_agent.image_jobs.build_session import Place
+from orch_agent.image_jobs.build_session import BuildEnvironment
 from orch_cli.build import client
 from orch_cli.build.request import Build
 from orch_images.build.events import BuildEvent, EventKind
@@ -23,7 +23,7 @@ from orch_images.build_errors import BuildError, DockerfileError, StepFailed
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
-from orch_model.build.session import Session
+from orch_model.build.session import BuildSession
 
 Context = Callable[..., Path]
 
@@ -225,11 +225,11 @@ def test_a_step_speaks_to_the_clients_ssh_agent(
             while not agent.exists() and time.monotonic() < deadline:
                 time.sleep(0.01)
             ours, theirs = socket.socketpair()
-            place = Place(store.root, Path(runtime_socket))
-            serving = threading.Thread(target=build_session.serve, args=(Session(theirs), place, lambda: None))
+            place = BuildEnvironment(store.root, Path(runtime_socket))
+            serving = threading.Thread(target=build_session.serve, args=(BuildSession(theirs), place, lambda: None))
             serving.start()
             with ours:
-                client.build(Session(ours), Build(str(folder), image="t", agents={"default": str(agent)}), None)
+                client.build(BuildSession(ours), Build(str(folder), image="t", agents={"default": str(agent)}), None)
             serving.join(20)
             theirs.close()
         finally:

@@ -29,8 +29,8 @@ from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 LIFE = Path(__file__).with_name("image_life.py")
 LONGEST_S = 0.5
 DEADLINE_S = 30.0
+#: In one of so many cases the runtime's supervisor is killed as well.
 SUPERVISOR_TOO = 4
-"""In one of so many cases the runtime's supervisor is killed as well."""
 DOCKERFILE = """
 RUN --mount=type=cache,target=/c,sharing=locked --mount=type=secret,id=s echo $$ > /c/f; seq 2000 > /out
 COPY . /all/

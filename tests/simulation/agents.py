@@ -12,7 +12,7 @@ from orch_manager import task_states as states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.hub import Hub
-from orch_manager.dispatcher.session import Session
+from orch_manager.dispatcher.session import AgentSession
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
@@ -138,7 +138,7 @@ class SimulatedAgent:
         finally:
             await asyncio.sleep(0)
 
-    async def _session(self, hub: Hub, session: Session) -> None:
+    async def _session(self, hub: Hub, session: AgentSession) -> None:
         complete = True
         next_beat_s = hub.clock.monotonic_s()
         # Whatever was said before may have been lost with the last session.
@@ -166,7 +166,7 @@ class SimulatedAgent:
                 each.cancel()
             self._news.clear()
 
-    async def _report(self, hub: Hub, session: Session) -> None:
+    async def _report(self, hub: Hub, session: AgentSession) -> None:
         updates = [TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in self._pending.items()]
         self._pending.clear()
         if not updates:

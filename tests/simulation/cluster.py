@@ -9,14 +9,14 @@ from pathlib import Path
 
 from orch_manager import task_states as states
 from orch_manager.clock import IdSource
-from orch_manager.process import Manager, Options
+from orch_manager.process import Manager, ManagerOptions
 from orch_manager.store.schema import unwrap
 from orch_manager.store.watch import Watch
 from orch_model.modes import is_global, slot_of
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveStackRequest, ScaleServicesRequest, ServiceScale
 from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec
-from orch_raft.engine import Engine, Observer, StateMachine
+from orch_raft.engine import ConsensusEngine, Observer, StateMachine
 from simulation.agents import Behaviour, SimulatedAgent
 from simulation.invariants import Invariants
 from simulation.memory_engine import MemoryEngine, SharedLog
@@ -74,10 +74,10 @@ class SimulatedCluster:
         """Starts, or starts again, the manager over the log that there is; agents attach by themselves."""
         loop = asyncio.get_running_loop()
         nowhere = Path("/nonexistent")
-        options = Options(run_dir=nowhere, audit_dir=nowhere / "audit", node_id="node0", version="simulation")
+        options = ManagerOptions(run_dir=nowhere, audit_dir=nowhere / "audit", node_id="node0", version="simulation")
         self.engine: MemoryEngine | None = None
 
-        def make_engine(machine: StateMachine, _observer: Observer) -> Engine:
+        def make_engine(machine: StateMachine, _observer: Observer) -> ConsensusEngine:
             self.engine = MemoryEngine(self.log, machine, self.chance, lost_outcomes=self.lost_outcomes)
             return self.engine
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 from orch_manager import task_states as states
 from orch_manager.store.changes import Event
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
 from orch_model.modes import slot_of
 from orch_proto.objects_pb2 import Network, Node, Service, Task
@@ -20,7 +20,7 @@ class Invariants:
     def __init__(self) -> None:
         self.broken: list[str] = []
 
-    def follow(self, watch: Watch, reader: Reader) -> None:
+    def follow(self, watch: Watch, reader: StoreReader) -> None:
         """Checks every change since the last call, and the state as it is."""
         for event in watch.drain():
             if isinstance(event, Resync):
@@ -44,7 +44,7 @@ class Invariants:
         if states.has_ended(old) and new.status.state != old.status.state:
             self.broken.append(f"task {new.id}: ended twice, {old.status.state} and {new.status.state}")
 
-    def _slots(self, reader: Reader) -> None:
+    def _slots(self, reader: StoreReader) -> None:
         live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if states.is_wanted(task))
         for (service_id, slot), count in live.items():
             service = reader.get(Service, service_id)
@@ -52,7 +52,7 @@ class Invariants:
             if count > (2 if start_first else 1):
                 self.broken.append(f"service {service_id}: {count} live tasks in slot {slot}")
 
-    def _addresses(self, reader: Reader) -> None:
+    def _addresses(self, reader: StoreReader) -> None:
         taken: dict[tuple[str, str], str] = {}
         subnets: dict[ipaddress.IPv4Network, str] = {}
         for network in reader.all(Network):
@@ -80,7 +80,7 @@ class Invariants:
             if before != owner:
                 self.broken.append(f"{before} and {owner} both have {address}")
 
-    def _ports(self, reader: Reader) -> None:
+    def _ports(self, reader: StoreReader) -> None:
         taken: dict[tuple[int, int], str] = {}
         for service in reader.all(Service):
             for port in service.endpoint.ports:
@@ -88,7 +88,7 @@ class Invariants:
                 if before != service.id:
                     self.broken.append(f"services {before} and {service.id} both publish {port.published_port}")
 
-    def _resources(self, reader: Reader) -> None:
+    def _resources(self, reader: StoreReader) -> None:
         used: Counter[str] = Counter()
         for task in reader.all(Task):
             if states.holds_resources(task):

@@ -7,7 +7,7 @@ import random
 from collections.abc import AsyncIterator
 
 from orch_raft.engine import Applied, EngineStatus, LeadershipChange, Member, MembershipChange, Role, StateMachine
-from orch_raft.errors import EngineStopped, MembershipError, OutcomeUnknown
+from orch_raft.errors import EngineStopped, MembershipError, ProposalOutcomeUnknown
 
 
 class SharedLog:
@@ -63,12 +63,12 @@ class MemoryEngine:
             raise EngineStopped("the simulation stopped it")
         lost = bool(data) and self._chance.random() < self.lost_outcomes
         if lost and self._chance.random() < 0.5:
-            raise OutcomeUnknown("the simulation says so, and it was not written")
+            raise ProposalOutcomeUnknown("the simulation says so, and it was not written")
         self._log.entries.append(data)
         index = len(self._log.entries) + 1
         result = self._machine.apply(index, self._log.term, data) if data else None
         if lost:
-            raise OutcomeUnknown("the simulation says so, and it was written")
+            raise ProposalOutcomeUnknown("the simulation says so, and it was written")
         return Applied(index, self._log.term, result)
 
     async def read_barrier(self) -> int:

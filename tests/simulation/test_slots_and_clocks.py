@@ -130,5 +130,5 @@ def test_reported_times_are_converted(offset_ms: int) -> None:
 def test_power_loss_is_not_a_program_failure() -> None:
     """A lost task is replaced without a delay, and uses none of ``max_attempts``."""
     task = Task(restart_count=9, status=types.TaskStatus(state=states.FAILED, reason=types.FAILURE_REASON_LOST))
-    verdict = restart.judge(task, [task], types.RestartPolicy(max_attempts=1), 0)
+    verdict = restart.decide_restart(task, [task], types.RestartPolicy(max_attempts=1), 0)
     assert (verdict.restart, verdict.delay_ms, verdict.count) == (True, 0, 0)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from orch_cli.deploy.convergence import Verdict, evaluate_service
+from orch_cli.deploy.convergence import ServiceConvergence, evaluate_service
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from simulation.test_deploy_changes import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
@@ -17,7 +17,7 @@ HALF = "update {max_failure_ratio: 0.5}"
 NO_RESTART = "task {restart {condition: RESTART_CONDITION_NONE}}"
 
 
-def verdict(cluster: Cluster) -> Verdict:
+def verdict(cluster: Cluster) -> ServiceConvergence:
     return evaluate_service(cluster.web, cluster.store.all(Task)).verdict
 
 
@@ -43,11 +43,11 @@ def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: 
             await cluster.deploy(shop(mode + V2 + change))
             assert types.UpdateState.Name(cluster.web.update_status.state) == f"UPDATE_STATE_{state}"
             assert len(before.intersection(cluster.running())) == kept
-            assert verdict(cluster) is not Verdict.CONVERGED
+            assert verdict(cluster) is not ServiceConvergence.CONVERGED
             if state == "COMPLETED":
                 assert "3 of 3 tasks failed" in cluster.web.update_status.message
             if NO_RESTART in change:
-                assert (verdict(cluster), len(cluster.store.all(Task))) == (Verdict.FAILED, 6)
+                assert (verdict(cluster), len(cluster.store.all(Task))) == (ServiceConvergence.FAILED, 6)
 
     run(story())
 
@@ -75,6 +75,6 @@ def test_a_rollback_that_continues_past_failures_is_not_a_success() -> None:
             cluster.behaviour.broken_env = "V=2"
             await cluster.roll_back()
             assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
-            assert verdict(cluster) is Verdict.FAILED
+            assert verdict(cluster) is ServiceConvergence.FAILED
 
     run(story())

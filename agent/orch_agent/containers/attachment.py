@@ -12,7 +12,7 @@ import os
 import socket
 from pathlib import Path
 
-from orch_agent.client_stream import Caller
+from orch_agent.client_stream import ClientStream
 from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import CallerStreams
@@ -38,7 +38,7 @@ class Attachment(CallerStreams):
     """
 
     def __init__(
-        self, call: calls.AttachCall, caller: Caller, controller: TaskController, runtime_socket: Path
+        self, call: calls.AttachCall, caller: ClientStream, controller: TaskController, runtime_socket: Path
     ) -> None:
         super().__init__(caller)
         self._call = call

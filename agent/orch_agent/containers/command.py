@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from typing import Any
 
-from orch_agent.client_stream import Caller
+from orch_agent.client_stream import ClientStream
 from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import CallerStreams
@@ -26,7 +26,7 @@ class Command(CallerStreams):
         conversation: with the supervisor; the command ends with it unless it was left alone.
     """
 
-    def __init__(self, call: calls.ExecCall, caller: Caller, conversation: Conversation) -> None:
+    def __init__(self, call: calls.ExecCall, caller: ClientStream, conversation: Conversation) -> None:
         super().__init__(caller)
         self._call = call
         self._conversation = conversation

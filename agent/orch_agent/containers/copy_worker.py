@@ -155,16 +155,13 @@ def copy_out(root: int, wish: dict[str, Any], output: BinaryIO) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """Where entries go: the entry whose name is `source_name` to `base`, the others beneath.
+    """Where entries go: the entry whose name is `source_name` to `base`, the others beneath."""
 
-    Attributes:
-        base: path in the container.
-        source_name: first part of the entries' names, which `base` stands for; empty: `base` holds the entries.
-        in_place: `base` is a file, which is written over.
-    """
-
+    #: Path in the container.
     base: str
+    #: First part of the entries' names, which `base` stands for; empty: `base` holds the entries.
     source_name: str
+    #: `base` is a file, which is written over.
     in_place: bool = False
 
     def target(self, name: str) -> str:
@@ -214,7 +211,7 @@ def destination(root: int, wish: dict[str, Any]) -> Destination:
     return Destination(path, name, in_place=True)
 
 
-class Unpacker:
+class ContainerUnpacker:
     """Places the entries of a tar beneath the container's root."""
 
     def __init__(self, root: int, where: Destination, *, keep_owners: bool) -> None:
@@ -386,7 +383,7 @@ def copy_in(root: int, wish: dict[str, Any], source: BinaryIO) -> None:
     where = destination(root, wish)
     try:
         with tarfile.open(fileobj=source, mode="r|*", bufsize=COPY_BYTES, encoding="utf-8") as tar:
-            Unpacker(root, where, keep_owners=bool(wish["keep_owners"])).place_all(tar)
+            ContainerUnpacker(root, where, keep_owners=bool(wish["keep_owners"])).place_all(tar)
     except tarfile.TarError as error:
         raise CopyFailedError("INVALID_ARGUMENT", f"this is no tar that can be read: {error}") from error
 

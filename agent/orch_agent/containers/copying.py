@@ -9,7 +9,7 @@ import sys
 from contextlib import suppress
 from typing import Self
 
-from orch_agent.client_stream import Caller
+from orch_agent.client_stream import ClientStream
 from orch_agent.containers.conversation import Conversation
 from orch_agent.errors import RelayFailed
 from orch_proto import node_pb2 as calls
@@ -92,7 +92,7 @@ class Copy:
             async with asyncio.timeout(END_WAIT_S):
                 await process.wait()
 
-    async def send_out(self, caller: Caller) -> None:
+    async def send_out(self, caller: ClientStream) -> None:
         """Passes the tar on to the caller.
 
         Raises:
@@ -104,7 +104,7 @@ class Copy:
             await caller.say(calls.RelayOutput(data=data))
         await self._check()
 
-    async def take_in(self, caller: Caller) -> None:
+    async def take_in(self, caller: ClientStream) -> None:
         """Feeds the worker with the caller's tar.
 
         Raises:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from orch_agent.client_stream import Caller, Stream
+from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
 from orch_agent.containers.conversation import Conversation
@@ -56,13 +56,13 @@ class ContainerCalls:
             raise RelayFailed("RESOURCE_EXHAUSTED", f"{MAX_CALLS} such calls are under way on this node; end some")
         self._under_way += 1
         try:
-            await self._serve(kind, call, controller, Caller(stream))
+            await self._serve(kind, call, controller, ClientStream(stream))
         except LinkRefused as error:
             raise RelayFailed("FAILED_PRECONDITION", str(error)) from error
         finally:
             self._under_way -= 1
 
-    async def _serve(self, kind: str, call: calls.RelayCall, controller: TaskController, caller: Caller) -> None:
+    async def _serve(self, kind: str, call: calls.RelayCall, controller: TaskController, caller: ClientStream) -> None:
         task_id = controller.task.id
         if kind == "attach":
             await Attachment(call.attach, caller, controller, self._runtime_socket).run()
@@ -90,7 +90,7 @@ class ContainerCalls:
                     await caller.say(calls.RelayOutput(result=calls.RelayResult()))
 
     @staticmethod
-    async def _copy_in(call: calls.CopyInCall, caller: Caller, conversation: Conversation) -> None:
+    async def _copy_in(call: calls.CopyInCall, caller: ClientStream, conversation: Conversation) -> None:
         wish: dict[str, object] = {
             "work": "in",
             "path": call.path,

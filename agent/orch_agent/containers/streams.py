@@ -9,28 +9,25 @@ import struct
 import termios
 from abc import ABC, abstractmethod
 
-from orch_agent.client_stream import Caller
+from orch_agent.client_stream import ClientStream
 from orch_agent.containers.descriptors import read_some, write_all
 from orch_proto import node_pb2 as calls
 
 
 class CallerStreams(ABC):
-    """Passes output on to a caller, and carries out what the caller says.
+    """Passes output on to a caller, and carries out what the caller says."""
 
-    Attributes:
-        stdin: where the caller's input goes, -1 for nowhere; a terminal stands here as well, if it may be typed on.
-        terminal: the program's terminal, -1 when it has none.
-        outputs: what is read, with the name of each stream.
-        detached: the caller has left, and what runs goes on.
-    """
-
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: ClientStream) -> None:
         self._caller = caller
         self._over = asyncio.Event()
         self._pumps: list[asyncio.Task[None]] = []
+        #: Where the caller's input goes, -1 for nowhere; a terminal stands here as well, if it may be typed on.
         self.stdin = -1
+        #: The program's terminal, -1 when it has none.
         self.terminal = -1
+        #: What is read, with the name of each stream.
         self.outputs: list[tuple[int, str]] = []
+        #: The caller has left, and what runs goes on.
         self.detached = False
 
     @abstractmethod

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_model.support import logs
 from orch_model.support.state_files import write_file
 from orch_network.errors import KernelError
@@ -26,14 +26,14 @@ Interfaces = Mapping[str, Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class JoinAddress:
     """An address that the node joined with, and the interface that had it."""
 
     address: str
     interface: str
 
 
-def choose_address(current: str, origin: Origin, interfaces: Interfaces) -> str:
+def choose_address(current: str, origin: JoinAddress, interfaces: Interfaces) -> str:
     """Returns the address to use now.
 
     In order of preference: the original address, the current one, and the address on the original interface that
@@ -64,7 +64,7 @@ class AddressTracker:
         #: The present address for each original one.
         self._replacements: dict[str, str] = {}
 
-    def updated(self, membership: Membership) -> Membership:
+    def updated(self, membership: NodeMembership) -> NodeMembership:
         """Returns the membership with the host's present addresses; unchanged if they cannot be determined."""
         advertise, listen = parse_address(membership.advertise_address), parse_address(membership.listen_address)
         hosts = {"advertise": advertise.host, "listen": listen.host, "data_path": membership.data_path_address}
@@ -94,15 +94,15 @@ class AddressTracker:
         """Drops the record, because the node is about to get addresses for a new membership."""
         self._path.unlink(missing_ok=True)
 
-    def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, Origin]:
-        saved: dict[str, Origin] = {}
+    def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, JoinAddress]:
+        saved: dict[str, JoinAddress] = {}
         # A missing or damaged record is rebuilt from the present addresses.
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
             record = json.loads(self._path.read_bytes())
-            loaded = {use: Origin(**record[use]) for use in hosts if use in record}
+            loaded = {use: JoinAddress(**record[use]) for use in hosts if use in record}
             saved = {use: origin for use, origin in loaded.items() if not ip_address(origin.address).is_unspecified}
         origins = saved | {
-            use: Origin(saved[use].address if use in saved else host, name)
+            use: JoinAddress(saved[use].address if use in saved else host, name)
             for use, host in hosts.items()
             if (name := _interface_of(host, interfaces))
         }

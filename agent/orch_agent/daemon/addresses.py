@@ -7,7 +7,7 @@ import socket
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
 
@@ -22,15 +22,15 @@ class AddressRequest(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """See `Membership`."""
+    """See `NodeMembership`."""
 
     advertise: Address
     listen: Address
     data_path: str
 
-    def membership(self, node_id: str, cluster_id: str) -> Membership:
+    def membership(self, node_id: str, cluster_id: str) -> NodeMembership:
         """The place of this node in a cluster that it founds."""
-        return Membership(
+        return NodeMembership(
             node_id=node_id,
             cluster_id=cluster_id,
             advertise_address=str(self.advertise),

@@ -21,7 +21,7 @@ from orch_agent.doctor.examination import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host.description import describe_node
 from orch_agent.host.health import NodeHealth
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_agent.host.routes import watch_routes
 from orch_agent.image_jobs.build_logins import SOCKET_NAME as LOGINS_SOCKET
 from orch_agent.image_jobs.build_logins import BuildLogins
@@ -39,15 +39,15 @@ from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.rootless.ports import PortForwarder
 from orch_agent.runtime import Runtime
-from orch_agent.session.calls import NodeCalls
-from orch_agent.session.client import Session
+from orch_agent.session.calls import NodeCallHandler
+from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerLine
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.completions import Completions
-from orch_agent.task.controller import Surroundings
+from orch_agent.task.controller import TaskContext
 from orch_agent.task.mounts import mounts_volume
 from orch_agent.task.preparation import Preparation
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.worker.disk_limits import enforce_disk_limits
@@ -74,7 +74,7 @@ log = logs.get("agent")
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class NodePaths:
     """Where things are on this node."""
 
     state_dir: Path
@@ -124,9 +124,9 @@ class Agent:
 
     def __init__(
         self,
-        membership: Membership,
+        membership: NodeMembership,
         hostname: str,
-        places: Places,
+        places: NodePaths,
         metrics_address: str,
         *,
         dial: Callable[[str], grpc.aio.Channel],
@@ -145,7 +145,7 @@ class Agent:
         self._snapshots = Snapshots(places.state_dir / "snapshots")
         self._volumes = VolumeStore(places.state_dir / "volumes")
         self._mount_points = MountPoints(places.run_dir / "mounts")
-        self._records = Records(places.run_dir / "tasks")
+        self._records = TaskRecords(places.run_dir / "tasks")
         self._reporter = StatusReporter()
         self._runtime_link = PacketLink(
             "runtime",
@@ -197,7 +197,7 @@ class Agent:
             own_folders=(str(places.state_dir), str(places.run_dir)),
         )
         self._managers = ManagerLine(membership.managers)
-        self._session = Session(
+        self._session = SessionClient(
             node_id=membership.node_id,
             managers=self._managers,
             dial=dial,
@@ -246,7 +246,7 @@ class Agent:
             peers=peers,
             collection=self._collection,
         )
-        self._calls = NodeCalls(
+        self._calls = NodeCallHandler(
             transfers=lambda: pulls.transfers | peers.transfers,
             doctor=self._doctor,
             network=self._network_link,
@@ -277,7 +277,7 @@ class Agent:
         try:
             async with asyncio.TaskGroup() as group:
                 self.worker = Worker(
-                    around=Surroundings(
+                    around=TaskContext(
                         node_id=self._membership.node_id,
                         runtime=self._runtime,
                         preparation=self._preparation,

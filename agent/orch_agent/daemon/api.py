@@ -9,8 +9,8 @@ from typing import Any, Protocol
 
 import grpc
 
-from orch_agent.daemon.cluster_node import Member
-from orch_agent.host.membership import Membership
+from orch_agent.daemon.cluster_node import ClusterNode
+from orch_agent.host.membership import NodeMembership
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
@@ -27,7 +27,7 @@ class NodeDaemon(Protocol):
     hostname: str
 
     @property
-    def member(self) -> Member | None:
+    def member(self) -> ClusterNode | None:
         """The node in its cluster."""
 
     @property
@@ -49,7 +49,7 @@ class NodeDaemon(Protocol):
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
         """Has this node's manager go on alone."""
 
-    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> Membership:
+    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
         """Makes a cluster from a backup."""
 
     def shut_down(self, *, remove_everything: bool) -> None:
@@ -136,7 +136,7 @@ async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: A
     return first
 
 
-def describe(member: Member) -> daemon.NodeInfoResponse:
+def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
     """The state of a node that is in a cluster."""
     failure = member.manager.failure if member.manager is not None else ""
     connected = member.agent.session_connected

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ipaddress
 import time
 
-from orch_agent.daemon.bootstrap_trust import FoundedTrust
+from orch_agent.daemon.bootstrap_trust import FirstNodeTrust
 from orch_agent.host.description import describe_node
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -37,7 +37,7 @@ def _check_pools(network: specs.NetworkDefaults) -> None:
 
 
 def founding_objects(
-    membership: Membership, hostname: str, request: daemon.InitClusterRequest, trust: FoundedTrust
+    membership: NodeMembership, hostname: str, request: daemon.InitClusterRequest, trust: FirstNodeTrust
 ) -> objects.StoreChanges:
     """The first transaction of a cluster: the Cluster object with every default in it, and the Node of its founder.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_rpc.certificates import CertificateRole, Subject, digest, new_authority, new_key, new_request
@@ -14,24 +14,21 @@ from orch_rpc.tokens import JoinToken, new_secret
 
 
 @dataclass(frozen=True, slots=True)
-class FoundedTrust:
-    """What a founder begins with.
+class FirstNodeTrust:
+    """What a founder begins with."""
 
-    Attributes:
-        root_ca: for the Cluster object; it holds the root's key.
-        identity: of the founding node.
-        worker_token: admits workers.
-    """
-
+    #: For the Cluster object; it holds the root's key.
     root_ca: objects.RootCa
+    #: Of the founding node.
     identity: Identity
+    #: Admits workers.
     worker_token: str
 
     def __repr__(self) -> str:
         return f"FoundedTrust({self.identity!r})"
 
 
-def found_trust(membership: Membership, lifetime_ms: int = 0) -> FoundedTrust:
+def found_trust(membership: NodeMembership, lifetime_ms: int = 0) -> FirstNodeTrust:
     """Makes a root and, with it, the founder's certificate; takes some milliseconds of a processor.
 
     Args:
@@ -57,4 +54,4 @@ def found_trust(membership: Membership, lifetime_ms: int = 0) -> FoundedTrust:
         join_tokens=tokens,
     )
     token = JoinToken(root_digest, tokens.worker).to_text()
-    return FoundedTrust(root_ca, Identity(certificate, key, authority.certificate_pem), token)
+    return FirstNodeTrust(root_ca, Identity(certificate, key, authority.certificate_pem), token)

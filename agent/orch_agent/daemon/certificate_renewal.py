@@ -41,14 +41,11 @@ def _now_unix_ms() -> int:
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a node knows after it was let in.
+    """What a node knows after it was let in."""
 
-    Attributes:
-        identity: who it is; to be saved.
-        managers: `host:port` of the managers that can be reached; the one that let it in comes first.
-    """
-
+    #: Who it is; to be saved.
     identity: Identity
+    #: `host:port` of the managers that can be reached; the one that let it in comes first.
     managers: tuple[str, ...]
 
 
@@ -153,7 +150,7 @@ def renewal_time_unix_ms(identity: Identity, point: float) -> int:
     return begins + int((facts.not_after_unix_ms - begins) * part)
 
 
-class CertificateKeeper:
+class CertificateRenewer:
     """Keeps the node's certificate fresh.
 
     Args:

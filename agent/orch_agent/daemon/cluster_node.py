@@ -15,11 +15,11 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from orch_agent.daemon.agent import Agent, Places
-from orch_agent.daemon.certificate_renewal import CertificateKeeper
-from orch_agent.daemon.manager_process import Beginning, ManagerChild, ManagerSettings
+from orch_agent.daemon.agent import Agent, NodePaths
+from orch_agent.daemon.certificate_renewal import CertificateRenewer
+from orch_agent.daemon.manager_process import ManagerChild, ManagerSettings, ManagerStartup
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
-from orch_agent.host.membership import Membership, NodeStateFile
+from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_model.support import logs
@@ -60,7 +60,7 @@ class NodeOptions:
     scope: ContainerScope | None = None
 
 
-class Member:
+class ClusterNode:
     """A node in a cluster.
 
     Args:
@@ -74,10 +74,10 @@ class Member:
 
     def __init__(
         self,
-        membership: Membership,
+        membership: NodeMembership,
         *,
         identities: IdentityStore,
-        places: Places,
+        places: NodePaths,
         options: NodeOptions,
         state: NodeStateFile,
         group: asyncio.TaskGroup,
@@ -87,7 +87,7 @@ class Member:
         self._options = options
         self._state = state
         self._group = group
-        self._certificates = CertificateKeeper(identities, lambda: self.membership.managers)
+        self._certificates = CertificateRenewer(identities, lambda: self.membership.managers)
         self._channels = ManagerChannels(self._certificates.source)
         self.manager: ManagerChild | None = None
         self.agent = Agent(
@@ -130,7 +130,7 @@ class Member:
 
     # ---- life --------------------------------------------------------------------------------------
 
-    async def start(self, beginning: Beginning) -> None:
+    async def start(self, beginning: ManagerStartup) -> None:
         """Starts everything; returns before any of it is connected."""
         for folder in (self._places.runtime_root, self._places.network_root):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -256,7 +256,7 @@ class Member:
         async with self._role_change:
             if identity.role is CertificateRole.MANAGER and self.manager is None:
                 log.info("promoted", node=self.membership.node_id)
-                self._start_manager(Beginning(join=self._another_manager()))
+                self._start_manager(ManagerStartup(join=self._another_manager()))
             elif identity.role is CertificateRole.WORKER and self.manager is not None:
                 log.info("demoted", node=self.membership.node_id)
                 await self.manager.stop()
@@ -265,7 +265,7 @@ class Member:
 
     # ---- processes ---------------------------------------------------------------------------------
 
-    def _start_manager(self, beginning: Beginning) -> None:
+    def _start_manager(self, beginning: ManagerStartup) -> None:
         settings = ManagerSettings(
             state_dir=self._places.state_dir,
             run_dir=self._places.run_dir,
@@ -276,9 +276,9 @@ class Member:
             log_level=self._options.log_level,
         )
         others = [address for address in self.membership.managers if address != self.membership.advertise_address]
-        if beginning == Beginning() and others:
+        if beginning == ManagerStartup() and others:
             # A manager that died before it had joined joins now; one that has state ignores this.
-            beginning = Beginning(join=others[0])
+            beginning = ManagerStartup(join=others[0])
         self.manager = ManagerChild(settings, beginning, self._group)
 
     def _another_manager(self) -> str:

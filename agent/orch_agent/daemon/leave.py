@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_model.support import logs
 from orch_proto import control_pb2 as control
 from orch_proto import specs_pb2 as specs
@@ -24,7 +24,7 @@ _WAIT_S: Final = 30.0
 _POLL_S: Final = 0.1
 
 
-async def step_down(socket: Path, membership: Membership, *, force: bool) -> list[str]:
+async def step_down(socket: Path, membership: NodeMembership, *, force: bool) -> list[str]:
     """Has the cluster take this manager out of its midst; waits until that is done.
 
     Args:

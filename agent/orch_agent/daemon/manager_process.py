@@ -22,43 +22,37 @@ _UNLOCK_KEY_FILE: Final = "unlock.key"
 
 @dataclass(frozen=True, slots=True)
 class ManagerSettings:
-    """What does not change between two starts.
+    """What does not change between two starts."""
 
-    Attributes:
-        state_dir: the node's state; the manager's own is below it, and the identity.
-        run_dir: where its socket stands, on a tmpfs.
-        node_id: this node.
-        listen_address: ``host:port`` where it listens for managers, agents and people.
-        advertise_address: ``host:port`` where those reach it.
-        metrics_address: where /metrics is served; empty: nowhere.
-        log_level: of its log.
-    """
-
+    #: The node's state; the manager's own is below it, and the identity.
     state_dir: Path
+    #: Where its socket stands, on a tmpfs.
     run_dir: Path
+    #: This node.
     node_id: str
+    #: ``host:port`` where it listens for managers, agents and people.
     listen_address: str
+    #: ``host:port`` where those reach it.
     advertise_address: str
+    #: Where /metrics is served; empty: nowhere.
     metrics_address: str
+    #: Of its log.
     log_level: str
 
 
 @dataclass(frozen=True, slots=True)
-class Beginning:
-    """How a manager without state comes by it; the default is for one that has some.
+class ManagerStartup:
+    """How a manager without state comes by it; the default is for one that has some."""
 
-    Attributes:
-        bootstrap: file with the first objects of a new cluster.
-        join: ``host:port`` of a manager of the cluster that it joins.
-        force_new_cluster: the state that is there goes on as a cluster of one manager.
-    """
-
+    #: File with the first objects of a new cluster.
     bootstrap: Path | None = None
+    #: ``host:port`` of a manager of the cluster that it joins.
     join: str = ""
+    #: The state that is there goes on as a cluster of one manager.
     force_new_cluster: bool = False
 
 
-def manager_command(settings: ManagerSettings, beginning: Beginning) -> list[str]:
+def manager_command(settings: ManagerSettings, beginning: ManagerStartup) -> list[str]:
     """Command line of the manager process."""
     command = python_module(
         "orch_manager",
@@ -85,7 +79,7 @@ def manager_command(settings: ManagerSettings, beginning: Beginning) -> list[str
 class ManagerChild:
     """Starts the manager, starts it again when it dies, and leaves it dead when it says that this would do harm."""
 
-    def __init__(self, settings: ManagerSettings, beginning: Beginning, group: asyncio.TaskGroup) -> None:
+    def __init__(self, settings: ManagerSettings, beginning: ManagerStartup, group: asyncio.TaskGroup) -> None:
         self._settings = settings
         self._group = group
         self._beginning = beginning
@@ -125,7 +119,7 @@ class ManagerChild:
 
     def has_begun(self) -> None:
         """The manager has its state: from now on it is started without what the beginning needed."""
-        self._beginning = Beginning()
+        self._beginning = ManagerStartup()
         self._goes_on_alone = False
 
     async def unlock(self, key: str) -> None:
@@ -154,7 +148,7 @@ class ManagerChild:
             self._life.cancel()
         await asyncio.wait({self._life})
 
-    def _new_child(self, beginning: Beginning | None = None) -> ChildProcess:
+    def _new_child(self, beginning: ManagerStartup | None = None) -> ChildProcess:
         first = manager_command(self._settings, beginning or self._beginning)
         again = manager_command(self._settings, replace(self._beginning, force_new_cluster=False))
         fatal = (EXIT_STATE_UNUSABLE, EXIT_LOCKED, EXIT_REMOVED)

@@ -24,7 +24,7 @@ USERNS_VARIABLE = "ORCHD_USERNS"
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class DaemonOptions:
     """The command line's options."""
 
     state_dir: Path
@@ -70,7 +70,7 @@ def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
     return words
 
 
-def read_options(arguments: list[str]) -> Options:
+def read_options(arguments: list[str]) -> DaemonOptions:
     """The options of a command line."""
     parser = argparse.ArgumentParser(prog="orchd", description="The node daemon of orch.")
     parser.add_argument(
@@ -140,4 +140,4 @@ def read_options(arguments: list[str]) -> Options:
     as_root = os.geteuid() == 0
     values["state_dir"] = values["state_dir"] or (Path("/var/lib/orch") if as_root else places.state_dir(os.environ))
     values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else places.run_dir(os.environ))
-    return Options(**values)
+    return DaemonOptions(**values)

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.daemon.addresses import NodeAddresses
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_agent.host.processes import python_module
 from orch_rpc.errors import InvalidArgument
 
 _WAIT_S: Final = 120.0
 
 
-async def restore_state(backup: Path, state_dir: Path, addresses: NodeAddresses) -> Membership:
+async def restore_state(backup: Path, state_dir: Path, addresses: NodeAddresses) -> NodeMembership:
     """Founds a cluster of one manager from a backup.
 
     Args:

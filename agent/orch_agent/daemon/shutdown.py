@@ -18,7 +18,7 @@ from collections.abc import Callable
 from orch_agent.host.processes import STOP_WAIT_S
 from orch_agent.host.systemd_notify import notify
 from orch_agent.network.sync import NetworkSync
-from orch_agent.session.client import FAREWELL_WAIT_S, Session
+from orch_agent.session.client import FAREWELL_WAIT_S, SessionClient
 from orch_agent.task.controller import KILL_WAIT_S, LAST_GRACE_S
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
@@ -48,7 +48,7 @@ def is_host_shutting_down() -> bool:
 class NodeShutdown:
     """Runs the steps that the module describes."""
 
-    def __init__(self, worker: Worker, session: Session, reporter: StatusReporter, network: NetworkSync) -> None:
+    def __init__(self, worker: Worker, session: SessionClient, reporter: StatusReporter, network: NetworkSync) -> None:
         self._worker = worker
         self._session = session
         self._reporter = reporter

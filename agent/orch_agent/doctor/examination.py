@@ -31,8 +31,8 @@ from orch_proto import node_pb2 as calls
 from orch_rpc.addresses import Address, parse_address
 
 log = logs.get("doctor")
+#: How long after its last step an examination that nobody ends is ended.
 _ABANDONED_S: Final = 20.0
-"""How long after its last step an examination that nobody ends is ended."""
 _CONNECT_S: Final = 1.0
 
 

@@ -21,10 +21,10 @@ from orch_network.errors import KernelError
 from orch_proto import node_pb2 as calls
 
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
+#: Exists nowhere, so that a resolver answers by itself (RFC 6761).
 _NO_NAME: Final = "orch-doctor.invalid"
-"""Exists nowhere, so that a resolver answers by itself (RFC 6761)."""
+#: Networks in which a name is looked up.
 _LOOKUPS: Final = 16
-"""Networks in which a name is looked up."""
 
 
 @dataclass(frozen=True, slots=True)

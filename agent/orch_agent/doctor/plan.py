@@ -12,16 +12,16 @@ from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
+#: Id of the network, of its service, and of the task that stands for the node in it.
 NAME: Final = "orch-doctor"
-"""Id of the network, of its service, and of the task that stands for the node in it."""
+#: For tests of networks (RFC 2544): nobody's own, and seen by nothing but the network itself.
 SUBNET: Final = IPv4Network("198.18.0.0/16")
-"""For tests of networks (RFC 2544): nobody's own, and seen by nothing but the network itself."""
 GATEWAY: Final = SUBNET[1]
 VIRTUAL_ADDRESS: Final = SUBNET[2]
 _FIRST: Final = 16
 MAX_NODES: Final = 1024
+#: Up to so many nodes each probes every other one; of more, each probes some, and is probed by as many.
 ALL_PAIRS_NODES: Final = 32
-"""Up to so many nodes each probes every other one; of more, each probes some, and is probed by as many."""
 
 
 def address_of(position: int) -> IPv4Address:

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from orch_agent.network.probe_packets import STREAM_BYTES
 
+#: The echo port (RFC 862), in a network namespace that nothing else is in.
 PORT: Final = 7
-"""The echo port (RFC 862), in a network namespace that nothing else is in."""
 _STREAM_TIMEOUT_S: Final = 3.0
 
 

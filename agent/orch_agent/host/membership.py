@@ -22,23 +22,20 @@ def new_id() -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
-    """The node's place in a cluster. What it may be there, its certificate says.
+class NodeMembership:
+    """The node's place in a cluster. What it may be there, its certificate says."""
 
-    Attributes:
-        node_id: of this node.
-        cluster_id: of the cluster.
-        advertise_address: ``host:port`` where other managers and agents reach this node's manager, if it is one.
-        listen_address: ``host:port`` where that one listens.
-        data_path_address: address for traffic between tasks.
-        managers: ``host:port`` of the managers known when it was last written; at least one.
-    """
-
+    #: Of this node.
     node_id: str
+    #: Of the cluster.
     cluster_id: str
+    #: ``host:port`` where other managers and agents reach this node's manager, if it is one.
     advertise_address: str
+    #: ``host:port`` where that one listens.
     listen_address: str
+    #: Address for traffic between tasks.
     data_path_address: str
+    #: ``host:port`` of the managers known when it was last written; at least one.
     managers: tuple[str, ...]
 
     @property
@@ -53,7 +50,7 @@ class NodeStateFile:
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "node.json"
 
-    def load(self) -> Membership | None:
+    def load(self) -> NodeMembership | None:
         """The membership, or None for a node that is in no cluster.
 
         Raises:
@@ -61,7 +58,7 @@ class NodeStateFile:
         """
         try:
             fields = json.loads(self._path.read_bytes())
-            membership = Membership(**{**fields, "managers": tuple(str(each) for each in fields["managers"])})
+            membership = NodeMembership(**{**fields, "managers": tuple(str(each) for each in fields["managers"])})
             parse_address(membership.advertise_address)
         except FileNotFoundError:
             return None
@@ -71,7 +68,7 @@ class NodeStateFile:
             ) from error
         return membership
 
-    def load_verified(self, identities: IdentityStore) -> Membership | None:
+    def load_verified(self, identities: IdentityStore) -> NodeMembership | None:
         """Like `load`, but also raises FailedPrecondition if a member's certificate is missing or damaged."""
         membership = self.load()
         if membership is not None and identities.load() is None:
@@ -86,7 +83,7 @@ class NodeStateFile:
         kept = manager.rename(f"{manager}-{new_id()}")
         return [f"the manager's state was moved to {kept}"]
 
-    def save(self, membership: Membership) -> None:
+    def save(self, membership: NodeMembership) -> None:
         """Writes the membership so that it survives power loss."""
         write_file(self._path, json.dumps(asdict(membership)).encode())
 

@@ -30,10 +30,10 @@ from orch_runtime.errors import RuntimeFailure, Unavailable
 from orch_runtime.plan import OverlayRootfs, Plan
 from orch_runtime.protocol import STATUS_EXITED, ContainerState
 
+#: The longest a command may take; compilations take minutes.
 RUN_TIMEOUT_S = 3600.0
-"""The longest a command may take; compilations take minutes."""
+#: A longer line of output is cut in pieces, as docker's logs do.
 LINE_BYTES_MAX = 16 * 1024
-"""A longer line of output is cut in pieces, as docker's logs do."""
 _RECONNECT_S = 10.0
 _HOST_FILES = ("/etc/resolv.conf", "/etc/hosts")
 _UNLIMITED = (1 << 64) - 1

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from orch_agent.client_stream import Caller
+from orch_agent.client_stream import ClientStream
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_model import privileges
 from orch_model.build.session import FailureFinder
@@ -124,7 +124,7 @@ class BuildServer:
                 if finder.failure:  # the manager takes the audit record's outcome from this message
                     outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]
                 await stream.write(dispatcher.RelayUp(output=outcome))
-                await Caller(stream).finish(passing)
+                await ClientStream(stream).finish(passing)
             finally:
                 passing.cancel()
                 with contextlib.suppress(asyncio.CancelledError, OSError):

@@ -9,36 +9,36 @@ from pathlib import Path
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_agent.image_jobs.cluster_login import cluster_login
 from orch_images.build.builder import Builder
-from orch_images.build.contexts import ContextFolder, ContextStore, folder_key
+from orch_images.build.contexts import BuildContextStore, ContextFolder, folder_key
 from orch_images.build.events import BuildEvent, EventKind
-from orch_images.build.request import Listing, Wish
+from orch_images.build.request import ContextListing, Wish
 from orch_images.build.runner import BuildNetwork
 from orch_images.build.ssh_agents import SshAgents
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_model.build import session as protocol
-from orch_model.build.session import Session, SessionBroken
+from orch_model.build.session import BuildSession, SessionBroken
 from orch_model.image_scope import UNLIMITED, ImageScope
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class BuildEnvironment:
     """What a build needs of its node."""
 
+    #: The image store's folder.
     images: Path
-    """The image store's folder."""
     runtime_socket: Path
+    #: Whether the node's policy allows steps without walls.
     allows_privileged: bool = False
-    """Whether the node's policy allows steps without walls."""
+    #: Where the cluster's logins for registries are asked for.
     logins_socket: Path | None = None
-    """Where the cluster's logins for registries are asked for."""
     allows_host_network: bool = False
     network: BuildNetwork | None = None
+    #: The caller's scope. A limited user has separate caches, and none of the privileges that the node allows.
     scope: ImageScope = UNLIMITED
-    """The caller's scope. A limited user has separate caches, and none of the privileges that the node allows."""
 
 
-def serve(session: Session, place: Place, end: Callable[[], None]) -> None:
+def serve(session: BuildSession, place: BuildEnvironment, end: Callable[[], None]) -> None:
     """Build what the client wishes, and tell it what becomes of it; `end` is called when it goes away meanwhile.
 
     Raises:
@@ -47,7 +47,7 @@ def serve(session: Session, place: Place, end: Callable[[], None]) -> None:
     """
     wish = Wish(session.expect(protocol.WISH))
     store = ImageStore(place.images, sweep=False, scope=place.scope)
-    contexts = ContextStore.of(place.images)
+    contexts = BuildContextStore.of(place.images)
     client = _Client(session)
     agents = SshAgents(wish.texts("ssh"), client.send)
     with contextlib.ExitStack() as held:
@@ -69,7 +69,7 @@ def serve(session: Session, place: Place, end: Callable[[], None]) -> None:
     contexts.prune()
 
 
-def _scoped(listing: Listing, scope: ImageScope) -> Listing:
+def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
     """The client names the owner of a cached context, so a limited user could otherwise read or replace any."""
     return replace(listing, owner=f"\0{scope.prefix}\0{listing.owner}") if scope.prefix and listing.owner else listing
 
@@ -77,7 +77,7 @@ def _scoped(listing: Listing, scope: ImageScope) -> Listing:
 class _Client:
     """Speaks to the client from several threads."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: BuildSession) -> None:
         self._session = session
         self._speaking = threading.Lock()
 
@@ -98,7 +98,7 @@ class _Given:
     agents: SshAgents
 
 
-def _build(client: _Client, wish: Wish, place: Place, store: ImageStore, given: _Given) -> str:
+def _build(client: _Client, wish: Wish, place: BuildEnvironment, store: ImageStore, given: _Given) -> str:
     def progress(event: BuildEvent) -> None:
         if wish.truth("progress"):
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
@@ -143,7 +143,7 @@ def _build(client: _Client, wish: Wish, place: Place, store: ImageStore, given: 
 
 
 def _receive(
-    session: Session, name: str, listing: Listing, store: ContextStore, held: contextlib.ExitStack
+    session: BuildSession, name: str, listing: ContextListing, store: BuildContextStore, held: contextlib.ExitStack
 ) -> ContextFolder:
     """One of the build's folders, after the client has sent what was missing of it."""
     received = held.enter_context(store.opened(folder_key(listing.owner, listing.folder) if listing.owner else ""))
@@ -163,7 +163,7 @@ def _receive(
     return received.receive(needed, content, f"{described} {listing.folder or '(none was given)'}")
 
 
-def _watch(session: Session, agents: SshAgents, is_over: threading.Event, end: Callable[[], None]) -> None:
+def _watch(session: BuildSession, agents: SshAgents, is_over: threading.Event, end: Callable[[], None]) -> None:
     with contextlib.suppress(SessionBroken):
         while True:
             agents.received(*session.receive())

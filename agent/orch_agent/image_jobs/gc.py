@@ -125,10 +125,10 @@ class ImageCollection:
         self._now_s = now_s
         self._cache = BuildCache(images, secrets_folder)
         self._one_at_a_time = asyncio.Lock()
+        #: Since the start of the process, by itself and when told.
         self.freed_bytes = 0
-        """Since the start of the process, by itself and when told."""
+        #: What the removal that is under way has done, for people.
         self.so_far = "looks at what is wanted"
-        """What the removal that is under way has done, for people."""
 
     async def run(self) -> None:
         """Keeps the build cache within its bounds and the disk below the high mark, until cancelled."""

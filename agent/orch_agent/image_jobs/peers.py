@@ -27,8 +27,8 @@ from orch_proto import node_pb2 as calls
 from orch_rpc.errors import from_status
 
 log = logs.get("images")
+#: Images fetched at once.
 MAX_FETCHES = 3
-"""Images fetched at once."""
 FETCH_TIMEOUT_S = 3600.0
 MAX_ARCHIVE_BYTES = 64 << 30
 _READ_BYTES = defaults.RELAY_CHUNK_BYTES

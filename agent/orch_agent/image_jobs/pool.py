@@ -1,4 +1,4 @@
-"""The process that does the heavy work on images (`orch_agent.image_jobs.process`): started when needed, kept for a while."""
+"""The process that does the heavy work on images: started when needed, kept for a while."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from orch_agent.errors import RelayFailed
 from orch_proto.node_pb2 import ImageTransfer
 
+#: How long the process waits for the next work (it holds some 20 MiB meanwhile).
 KEPT_S = 120.0
-"""How long the process waits for the next work (it holds some 20 MiB meanwhile)."""
+#: How long a work that is ended early may take: the worker's own bound, and some.
 END_WAIT_S = 10.0
-"""How long a work that is ended early may take: the worker's own bound, and some."""
 MAX_LINE_BYTES = 1 << 20
 
 

@@ -40,15 +40,15 @@ from orch_images.registry.pull import name_to_pull, pull
 from orch_images.registry.push import push
 from orch_images.store import ImageStore
 from orch_model.build import session as protocol
-from orch_model.build.session import Session, SessionBroken
+from orch_model.build.session import BuildSession, SessionBroken
 from orch_model.image_scope import ImageScope
 
+#: Works at once; more are refused.
 MAX_AT_ONCE = 64
-"""Works at once; more are refused."""
+#: How long a work that is ended early may take to remove what it made halfway.
 END_WAIT_S = 5.0
-"""How long a work that is ended early may take to remove what it made halfway."""
+#: How long a client may stay silent while a build waits for its files.
 SILENCE_S = 300.0
-"""How long a client may stay silent while a build waits for its files."""
 ORDER_BYTES_MAX = 65536
 
 
@@ -155,9 +155,9 @@ def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[
 # ---- builds ----------------------------------------------------------------------------------------
 
 
-def build(connection: socket.socket, place: build_service.Place, *, is_crowded: bool = False) -> None:
+def build(connection: socket.socket, place: build_service.BuildEnvironment, *, is_crowded: bool = False) -> None:
     """Build for the client at the other end."""
-    session = Session(connection)
+    session = BuildSession(connection)
     session.wait_at_most(SILENCE_S)
     try:
         if is_crowded:
@@ -214,7 +214,7 @@ def _child(order: dict[str, str], connection: socket.socket, *, is_crowded: bool
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGTERM, stop)
         if order:
-            place = build_service.Place(
+            place = build_service.BuildEnvironment(
                 Path(order["images"]),
                 Path(order["runtime_socket"]),
                 allows_privileged=order["allows_privileged"] == "yes",

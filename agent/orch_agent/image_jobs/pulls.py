@@ -13,8 +13,8 @@ from orch_model.support import logs
 from orch_proto import node_pb2 as calls
 
 log = logs.get("images")
+#: Images pulled at once; each fetches up to three layers at a time.
 MAX_PULLS = 3
-"""Images pulled at once; each fetches up to three layers at a time."""
 PULL_TIMEOUT_S = 3600.0
 
 

@@ -5,8 +5,8 @@ import re
 import secrets
 from pathlib import Path
 
+#: Tells them from the containers of tasks.
 _PREFIX = "build-"
-"""Tells them from the containers of tasks."""
 _ID = re.compile(rf"{_PREFIX}(\d+)-(\d+)-[0-9a-f]+\Z")
 _ENDED = ("Z", "X")
 

@@ -25,10 +25,10 @@ from orch_network.host.features import addresses_by_link
 from orch_rpc.errors import InvalidArgument
 
 log = logs.get("network")
+#: Between two looks at the interface and the routes, which cost some system calls.
 LOOK_S: Final = 5.0
-"""Between two looks at the interface and the routes, which cost some system calls."""
+#: Between two probes of every way, which cost each other node a packet of full size.
 PROBE_S: Final = 60.0
-"""Between two probes of every way, which cost each other node a packet of full size."""
 MAX_PROBED: Final = 256
 _IP_MTU: Final = 14  # linux/in.h
 

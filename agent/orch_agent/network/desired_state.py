@@ -24,21 +24,18 @@ log = logs.get("network")
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """This node, as others' traffic finds it.
+    """This node, as others' traffic finds it."""
 
-    Attributes:
-        node_id: its id.
-        data_path_address: where it takes overlay traffic; empty: it takes none.
-        mtu: of a network whose packets leave by that address, in bytes.
-        key: its public key for encrypted networks; without one, these end at this node.
-        silent: data-path addresses of other nodes that do not answer at present; their tasks get no new connections
-            while a service has others.
-    """
-
+    #: Its id.
     node_id: str
+    #: Where it takes overlay traffic; empty: it takes none.
     data_path_address: str = ""
+    #: Of a network whose packets leave by that address, in bytes.
     mtu: int = defaults.NETWORK_MTU
+    #: Its public key for encrypted networks; without one, these end at this node.
     key: bytes = b""
+    #: data-path addresses of other nodes that do not answer at present; their tasks get no new connections while a
+    #: service has others.
     silent: frozenset[str] = frozenset()
 
     @classmethod

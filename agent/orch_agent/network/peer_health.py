@@ -16,11 +16,11 @@ from orch_model.support import logs
 
 log = logs.get("network")
 ASK_EVERY_S: Final = 1.0
+#: Questions in a row without an answer, each of several packets, after which a node counts as silent.
 MISSES: Final = 2
-"""Questions in a row without an answer, each of several packets, after which a node counts as silent."""
 _TRIES: Final = 3
+#: Nodes that are asked; in a larger cluster those of the lowest addresses.
 MAX_ASKED: Final = 256
-"""Nodes that are asked; in a larger cluster those of the lowest addresses."""
 
 
 class Answers:

@@ -16,8 +16,8 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
 log = logs.get("network")
+#: No node has it (RFC 5737).
 NO_ADDRESS: Final = "192.0.2.0"
-"""No node has it (RFC 5737)."""
 #: As the network process calls them.
 PROTOCOLS = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp", types.PORT_PROTOCOL_SCTP: "sctp"}
 

@@ -28,12 +28,12 @@ _IPV6_MTU_DISCOVER, _IPV6_DONTFRAG = 23, 62  # linux/in6.h
 _IP_HEADER, _ICMP_HEADER, _UDP_HEADER = 20, 8, 8
 _ECHO: Final = struct.Struct(">BBHHH")
 _KEY: Final = struct.Struct(">8sH")
+#: Sizes that are tried where the largest does not pass: those of tunnels, of PPPoE, of jumbo frames.
 _LADDER: Final = (576, 1024, 1280, 1340, 1380, 1400, 1420, 1440, 1450, 1460, 1472, 1480, 1492, 1500, 4000, 8000, 9000)
-"""Sizes that are tried where the largest does not pass: those of tunnels, of PPPoE, of jumbo frames."""
+#: So much more than they say many interfaces take.
 _VLAN_TAG_BYTES: Final = 4
-"""So much more than they say many interfaces take."""
+#: How finely the gap between the largest of them that passes and the next one is searched.
 _STEPS: Final = 16
-"""How finely the gap between the largest of them that passes and the next one is searched."""
 SMALL_BYTES: Final = 96
 STREAM_BYTES: Final = 64 * 1024
 _STREAM_TIMEOUT_S: Final = 1.0

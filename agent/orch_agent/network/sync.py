@@ -37,8 +37,8 @@ from orch_proto import types_pb2 as types
 #: service, and each telling names all endpoints of it. The first change of a quiet time is told at once.
 TELL_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
+#: Between two looks at the addresses of interfaces that ports are published at.
 LOOK_S = 5.0
-"""Between two looks at the addresses of interfaces that ports are published at."""
 log = logs.get("network")
 _PortKey = tuple[str, str, int]
 

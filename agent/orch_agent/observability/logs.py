@@ -28,7 +28,7 @@ _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class LogEntry:
     """One line of a container's output. Without a final newline, the stream's next record continues it."""
 
     timestamp_unix_ns: int
@@ -36,7 +36,7 @@ class Record:
     line: bytes
 
 
-def parse_record(raw: bytes) -> Record | None:
+def parse_record(raw: bytes) -> LogEntry | None:
     """Reads one line of a log file; None for a line that is not whole (the writer was cut off)."""
     try:
         fields = json.loads(raw)
@@ -54,7 +54,7 @@ def parse_record(raw: bytes) -> Record | None:
     except ValueError:
         return None
     nanoseconds = int((match[2] or "0").ljust(9, "0"))
-    return Record(seconds * 1_000_000_000 + nanoseconds, stream, line)
+    return LogEntry(seconds * 1_000_000_000 + nanoseconds, stream, line)
 
 
 def log_files(path: Path) -> list[Path]:
@@ -80,7 +80,7 @@ class LogReader:
         self._rest = b""
         self._bytes_read = 0
 
-    def read_existing(self) -> Iterator[Record]:
+    def read_existing(self) -> Iterator[LogEntry]:
         """The records that the log holds now. Ends even if the container writes faster than the caller reads."""
         end = self._bytes_read
         for file in log_files(self._path):
@@ -95,7 +95,7 @@ class LogReader:
             self._handle.close()
             self._handle = None
 
-    def read(self) -> list[Record] | None:
+    def read(self) -> list[LogEntry] | None:
         """The next records, of about a megabyte at most; None when there are no more for now."""
         while True:
             data = self._read_on()
@@ -161,9 +161,9 @@ class LineJoiner:
     """
 
     def __init__(self) -> None:
-        self._unfinished: dict[str, Record] = {}
+        self._unfinished: dict[str, LogEntry] = {}
 
-    def join(self, records: Iterable[Record]) -> Iterator[Record]:
+    def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
         """Yields the lines that these records complete, and keeps the rest for the next call."""
         for record in records:
             start = self._unfinished.pop(record.stream, None)
@@ -173,13 +173,13 @@ class LineJoiner:
             else:
                 self._unfinished[record.stream] = joined
 
-    def flush(self) -> Iterator[Record]:
+    def flush(self) -> Iterator[LogEntry]:
         """Yields the unfinished lines as they are."""
         unfinished, self._unfinished = self._unfinished, {}
         yield from unfinished.values()
 
 
-def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[Record]:
+def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[LogEntry]:
     """The lines that the options ask for, of what is in the files now."""
     joiner = LineJoiner()
     lines = chain(joiner.join(reader.read_existing()), joiner.flush())
@@ -187,9 +187,9 @@ def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterat
     yield from wanted if options.tail_lines < 0 else _last_lines(wanted, options.tail_lines)
 
 
-def _last_lines(records: Iterable[Record], count: int) -> Iterator[Record]:
+def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
     """The records of the last ``count`` lines, up to `LOG_TAIL_BYTES`; a line in several records counts once."""
-    kept: deque[tuple[int, Record]] = deque()  # with the number of the line
+    kept: deque[tuple[int, LogEntry]] = deque()  # with the number of the line
     unfinished: dict[str, int] = {}
     lines = size_bytes = last_omitted = 0
     for record in records:
@@ -205,11 +205,11 @@ def _last_lines(records: Iterable[Record], count: int) -> Iterator[Record]:
             last_omitted = max(last_omitted, number)
     if kept and last_omitted > max(0, lines - count):
         note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
-        yield Record(kept[0][1].timestamp_unix_ns, "orch", note)
+        yield LogEntry(kept[0][1].timestamp_unix_ns, "orch", note)
     yield from (record for number, record in sorted(kept, key=lambda pair: pair[0]) if number > lines - count)
 
 
-def _next_chunk(records: Iterator[Record]) -> list[Record]:
+def _next_chunk(records: Iterator[LogEntry]) -> list[LogEntry]:
     chunk, size_bytes = [], 0
     for record in islice(records, CHUNK_LINES):
         chunk.append(record)
@@ -219,7 +219,7 @@ def _next_chunk(records: Iterator[Record]) -> list[Record]:
     return chunk
 
 
-def _wanted(record: Record, options: node_calls.LogsOptions) -> bool:
+def _wanted(record: LogEntry, options: node_calls.LogsOptions) -> bool:
     if options.since_unix_ms and record.timestamp_unix_ns < options.since_unix_ms * 1_000_000:
         return False
     if options.until_unix_ms and record.timestamp_unix_ns >= options.until_unix_ms * 1_000_000:
@@ -231,7 +231,7 @@ def _wanted(record: Record, options: node_calls.LogsOptions) -> bool:
 
 async def stream_records(
     path: Path, options: node_calls.LogsOptions, is_over: asyncio.Event | None
-) -> AsyncIterator[list[Record]]:
+) -> AsyncIterator[list[LogEntry]]:
     """Gives the wanted records in chunks; with ``follow`` also those to come, until ``is_over`` is set and all is read.
 
     Args:

@@ -70,7 +70,7 @@ def call_error(error: Exception) -> calls.CallError:
     return calls.CallError(code=code, message=str(error))
 
 
-class NodeCalls:
+class NodeCallHandler:
     """Serves calls from the node's stores; each in a thread, since stores read disks."""
 
     def __init__(

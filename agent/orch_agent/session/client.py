@@ -76,7 +76,7 @@ class SessionFacts:
     last_error: str = ""
 
 
-class Session:
+class SessionClient:
     """Keeps a session up until cancelled.
 
     Args:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from orch_agent.client_stream import LAST_WORD_WAIT_S, Caller
+from orch_agent.client_stream import LAST_WORD_WAIT_S, ClientStream
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
@@ -39,8 +39,8 @@ log = logs.get("relay")
 FIRST_CALL_WAIT_S = 10.0
 MAX_UPLOAD_BYTES = 64 << 30
 LOG_QUEUE_CHUNKS = 16
+#: How often a removal of images says how far it is.
 PRUNE_TELL_S = 2.0
-"""How often a removal of images says how far it is."""
 _Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
 
@@ -162,7 +162,7 @@ class RelayServer:
     # ---- logs --------------------------------------------------------------------------------------
 
     async def _serve_logs(self, call: calls.LogsCall, stream: _Stream) -> None:
-        caller = Caller(stream)
+        caller = ClientStream(stream)
         listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
         passing = asyncio.create_task(self._pass_logs_on(call, caller), name="logs-lines")
         try:
@@ -177,7 +177,7 @@ class RelayServer:
             passing.cancel()
             await asyncio.gather(listening, passing, return_exceptions=True)
 
-    async def _pass_logs_on(self, call: calls.LogsCall, caller: Caller) -> None:
+    async def _pass_logs_on(self, call: calls.LogsCall, caller: ClientStream) -> None:
         if not call.options.follow:
             async for lines in in_order([self._lines_of(task_id, call.options) for task_id in call.task_ids]):
                 for batch in log_batches(lines):

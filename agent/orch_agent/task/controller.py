@@ -25,9 +25,9 @@ from orch_agent.task.health import HealthView
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
 from orch_agent.task.outcome import OOM_REMARK, completion_message
-from orch_agent.task.preparation import Preparation, Prepared
+from orch_agent.task.preparation import Preparation, PreparedTask
 from orch_agent.task.probing import next_view
-from orch_agent.task.record import Record, Records
+from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.stopping import run_last_commands, send_signal, thaw
 from orch_model.support import logs
 from orch_proto import defaults
@@ -48,13 +48,13 @@ def now_ms() -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class TaskContext:
     """What controllers share."""
 
     node_id: str
     runtime: Runtime
     preparation: Preparation
-    records: Records
+    records: TaskRecords
     completions: Completions
     report: Callable[[str, types.TaskStatus], None]
 
@@ -72,9 +72,9 @@ class TaskController:
     def __init__(
         self,
         task: objects.Task,
-        around: Surroundings,
+        around: TaskContext,
         *,
-        record: Record | None = None,
+        record: TaskRecord | None = None,
         found: ContainerView | None = None,
     ) -> None:
         self.task = task
@@ -89,7 +89,7 @@ class TaskController:
             self.status.container.started_at_unix_ms = found.started_at_unix_ms
         self.health = HealthView()
         self.output_over = asyncio.Event()
-        self.prepared: Prepared | None = None
+        self.prepared: PreparedTask | None = None
         self.is_put_away = False
         self.departure = Departure()
         self._paused = found is not None and found.paused
@@ -268,7 +268,7 @@ class TaskController:
             return False
         return True
 
-    async def _prepare(self) -> Prepared:
+    async def _prepare(self) -> PreparedTask:
         # What was remembered with the task, not what is held now: a new agent holds nothing before the leader speaks,
         # and what the first try made must be found unchanged.
         assert self._needs is not None

@@ -9,7 +9,7 @@ from orch_agent.runtime import Runtime
 from orch_agent.task.container_config import pids_limit, resources
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.config.resources import read_limits
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LimitsPlan
@@ -35,7 +35,7 @@ def limits_of(task: objects.Task) -> LimitsPlan:
     """
     wanted = task.spec.resources
     document = {**resources(wanted.limits, wanted.reservations), "pids": {"limit": pids_limit(wanted.limits)}}
-    return {**_NONE, **read_limits(Reader(document, "resources"))}
+    return {**_NONE, **read_limits(ConfigReader(document, "resources"))}
 
 
 async def set_limits(runtime: Runtime, task: objects.Task) -> types.LimitsStatus:

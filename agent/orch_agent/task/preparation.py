@@ -27,7 +27,7 @@ from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.image_platform import task_platform
 from orch_agent.task.init_layer import write_init_files
 from orch_agent.task.privileges import check_policy, open_up
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
 from orch_images.errors import ImageError, ImageNotFound
@@ -54,7 +54,7 @@ log = logs.get("task")
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class PreparedTask:
     """A task that could start now. Times in seconds."""
 
     image_id: str
@@ -156,7 +156,7 @@ class Preparation:
         volumes: VolumeStore,
         mount_points: MountPoints,
         network: PacketLink,
-        records: Records,
+        records: TaskRecords,
         log_folder: Path,
         host_gateway: str,
         pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
@@ -188,7 +188,7 @@ class Preparation:
         """What is assigned now of what a task needs."""
         return needs_of(task, self._held())
 
-    async def prepare(self, task: objects.Task, needs: Needs) -> Prepared:
+    async def prepare(self, task: objects.Task, needs: Needs) -> PreparedTask:
         """Prepares a task; again with the same needs is fine, and gives the same.
 
         Raises:
@@ -205,7 +205,7 @@ class Preparation:
             raise
         return self._assemble(task, made, netns_path)
 
-    async def recall(self, task: objects.Task) -> Prepared:
+    async def recall(self, task: objects.Task) -> PreparedTask:
         """What is needed to go on with a container that runs already."""
         image = await asyncio.to_thread(self._resolve, task)
         return self._assemble(
@@ -414,7 +414,7 @@ class Preparation:
                 why = f"port {describe(trial.port)} of this node is taken by {trial.holder}"
                 raise TaskFailure(f"{why}: end that program, or publish another port", types.FAILURE_REASON_NETWORK)
 
-    def _assemble(self, task: objects.Task, made: _Files, netns_path: str | None) -> Prepared:
+    def _assemble(self, task: objects.Task, made: _Files, netns_path: str | None) -> PreparedTask:
         spec = task.spec.container
         image = made.image.config
         arguments = process.arguments(spec, image)
@@ -432,7 +432,7 @@ class Preparation:
                 config["process"]["apparmorProfile"] = made.apparmor_profile
             if problem := hostname_problem(config.get("hostname", "")):
                 raise TaskFailure(f"{problem}: give the service a shorter hostname", types.FAILURE_REASON_START)
-        return Prepared(
+        return PreparedTask(
             image_id=made.image.id,
             request=ContainerRequest(
                 config=config,

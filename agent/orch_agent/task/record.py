@@ -32,7 +32,7 @@ _TOLD = "told"
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class TaskRecord:
     """A remembered task; the status is None when none was written yet."""
 
     task: objects.Task
@@ -42,7 +42,7 @@ class Record:
     told: bool = False
 
 
-class Records:
+class TaskRecords:
     """The records of a node's tasks, one folder each; the folder holds the task's other files too."""
 
     def __init__(self, root: Path) -> None:
@@ -112,7 +112,7 @@ class Records:
         """Removes everything remembered of a task."""
         files.remove_task_files(self.folder(task_id))
 
-    def load(self) -> list[Record]:
+    def load(self) -> list[TaskRecord]:
         """All remembered tasks; what cannot be read is dropped and said so."""
         records = []
         for folder in sorted(self._root.iterdir()):
@@ -128,7 +128,7 @@ class Records:
                 log.warning("record.unreadable", task=folder.name, why=f"{_TASK} is incomplete")
                 files.remove_task_files(folder)
                 continue
-            records.append(Record(task, _read_status(folder / _STATUS), needs, (folder / _TOLD).exists()))
+            records.append(TaskRecord(task, _read_status(folder / _STATUS), needs, (folder / _TOLD).exists()))
         return records
 
 

@@ -45,11 +45,11 @@ class Volume:
     """One volume."""
 
     name: str
+    #: The folder with its content, on the host.
     path: str
-    """The folder with its content, on the host."""
     labels: Mapping[str, str]
+    #: RFC 3339.
     created: str
-    """RFC 3339."""
     #: Says what is wrong with `volume.json`; empty if it is intact.
     damage: str = ""
 

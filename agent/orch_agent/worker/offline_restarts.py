@@ -56,13 +56,13 @@ def successors(
             continue
         if last.HasField("job_iteration") and last.slot:
             continue  # a leader may be running this slot of a replicated job on another node
-        verdict = restart.judge(last, present, last.spec.restart, now_ms)
+        verdict = restart.decide_restart(last, present, last.spec.restart, now_ms)
         if verdict.restart:
             made.append(_successor(last, verdict, now_ms, new_id()))
     return made
 
 
-def _successor(old: objects.Task, verdict: restart.Verdict, now_ms: int, task_id: str) -> objects.Task:
+def _successor(old: objects.Task, verdict: restart.RestartDecision, now_ms: int, task_id: str) -> objects.Task:
     # Tasks are ordered by creation time, and the old one may come from a clock that is ahead of this node's.
     now_ms = max(now_ms, old.meta.created_at_unix_ms + 1)
     task = objects.Task()

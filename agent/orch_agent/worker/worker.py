@@ -14,9 +14,9 @@ from orch_agent.image_jobs import step_containers
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_of
-from orch_agent.task.controller import Surroundings, TaskController, now_ms
+from orch_agent.task.controller import TaskContext, TaskController, now_ms
 from orch_agent.task.preparation import Preparation
-from orch_agent.task.record import Record, Records
+from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
 from orch_model.restart import stop_wait_ms
@@ -47,9 +47,9 @@ class Worker:
     def __init__(
         self,
         *,
-        around: Surroundings,
+        around: TaskContext,
         preparation: Preparation,
-        records: Records,
+        records: TaskRecords,
         reporter: StatusReporter,
         network: NetworkSync,
         group: asyncio.TaskGroup,
@@ -235,7 +235,7 @@ class Worker:
             # Written first: whoever finds the task must know that it is ours.
             self._records.write_task(task, old.needs)
             self._make_own(task)
-            self._begin(TaskController(task, self._around, record=Record(task, None, old.needs)))
+            self._begin(TaskController(task, self._around, record=TaskRecord(task, None, old.needs)))
         for task_id in offline_restarts.superfluous([*present, *made], self._own) if made else ():
             self._drop_own(task_id)
 
@@ -338,7 +338,7 @@ class Worker:
         await asyncio.to_thread(self._preparation.sweep, set(self.controllers))
         self._group.create_task(self._preparation.sweep_mounts(self.controllers))
 
-    def _adopt(self, record: Record, found: ContainerView | None) -> None:
+    def _adopt(self, record: TaskRecord, found: ContainerView | None) -> None:
         if found is not None and found.being_made:
             found = None  # asked for again, the runtime tells how that start ends
         if record.told:

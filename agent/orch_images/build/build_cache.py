@@ -9,12 +9,12 @@ from pathlib import Path
 
 from orch_images.build import secret_files
 from orch_images.build.cache_mounts import CacheMounts
-from orch_images.build.contexts import ContextStore
+from orch_images.build.contexts import BuildContextStore
 from orch_images.step_cache import STEP_BYTES_MAX
 from orch_images.store import ImageStore
 
+#: A bound in bytes that empty folders exceed as well.
 _NONE = -1
-"""A bound in bytes that empty folders exceed as well."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class BuildCache:
         self._images = images
         self._secrets_folder = secrets_folder
         self._mounts = CacheMounts.of(images.root)
-        self._contexts = ContextStore.of(images.root)
+        self._contexts = BuildContextStore.of(images.root)
 
     def usage(self) -> BuildCacheUsage:
         """Measure all of them."""

@@ -21,14 +21,14 @@ from orch_images import files
 from orch_images.build_errors import BuildError
 from orch_images.dockerfile.mount_specs import MountSpec
 
+#: Remembered caches; the least recently used go first.
 CACHES_MAX = 100
-"""Remembered caches; the least recently used go first."""
+#: Of all caches together; the node looks each minute, as measuring would hold up builds.
 BYTES_MAX = 10 * 1024**3
-"""Of all caches together; the node looks each minute, as measuring would hold up builds."""
+#: Steps that may use one private cache at once.
 PRIVATE_MAX = 16
-"""Steps that may use one private cache at once."""
+#: The longest a step waits for a locked cache: as long as a command may take.
 WAIT_S = 3600.0
-"""The longest a step waits for a locked cache: as long as a command may take."""
 _POLL_S = 0.05
 
 

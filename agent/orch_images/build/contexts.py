@@ -23,20 +23,20 @@ from orch_images.build_errors import BuildError
 from orch_model.build.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_model.support.state_files import write_file
 
+#: Folders that are kept; the least recently used go first.
 FOLDERS_MAX = 50
-"""Folders that are kept; the least recently used go first."""
+#: Their files together; a folder in use is never removed.
 KEPT_BYTES_MAX = 4 * 1024**3
-"""Their files together; a folder in use is never removed."""
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
 _PATH_CHARACTERS_MAX = 4096
 _TIME_NS_MAX = 1 << 63
 
+#: Path, mode and time of change in ns; then a link's target; or a file's size, time of status change in ns (0: too new
+#: to be told from a later change) and inode.
 Entry = Sequence[Any]
-"""Path, mode and time of change in ns; then a link's target; or a file's size, time of status change in ns (0: too new
-to be told from a later change) and inode."""
+#: Gives the content of the entry at a position, once for each that was asked for and in their order.
 Receive = Callable[[int], Iterator[bytes]]
-"""Gives the content of the entry at a position, once for each that was asked for and in their order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +44,8 @@ class ContextFolder:
     """A folder as a build reads it."""
 
     path: Path
+    #: SHA-256 of each file, by its path, where known.
     digests: Mapping[str, str] = field(default_factory=dict)
-    """SHA-256 of each file, by its path, where known."""
     described: str = "the build's folder"
 
 
@@ -54,7 +54,7 @@ def folder_key(owner: str, path: str) -> str:
     return hashlib.sha256(f"{owner}\0{path}".encode("utf-8", "surrogateescape")).hexdigest()
 
 
-class ContextStore:
+class BuildContextStore:
     """The kept folders below one folder; safe for several processes."""
 
     def __init__(self, root: Path) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from orch_images.build import copying, fetching, git_source, sources
-from orch_images.build.job import Job, Prepared
+from orch_images.build.job import Job, PreparedStep
 from orch_images.build.runner import Output
 from orch_images.build.sources import Source, SourceTree
 from orch_images.build.ssh_agents import DEFAULT_AGENT
@@ -22,7 +22,7 @@ from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
 
 
-def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Prepared:
+def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
     """The step of a COPY or ADD; sources are found and digested now, files of the web fetched.
 
     Raises:
@@ -74,7 +74,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         "content": sources.digest(tree, found, attributes),
         "how": [plan.parents, [source.unpack for source in found]],
     }
-    return Prepared(key, write, has_client_times=origin.is_context)
+    return PreparedStep(key, write, has_client_times=origin.is_context)
 
 
 def _local(tree: SourceTree, word: str, item: Instruction) -> tuple[Source, ...]:

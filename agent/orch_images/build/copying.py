@@ -28,11 +28,11 @@ class CopyPlan:
 
     tree: SourceTree
     sources: tuple[Source, ...]
+    #: Absolute; with a slash at its end if it must be a folder.
     destination: str
-    """Absolute; with a slash at its end if it must be a folder."""
     attributes: Attributes
+    #: --parents: sources keep the folders of their path, all below the destination.
     parents: bool = False
-    """--parents: sources keep the folders of their path, all below the destination."""
 
 
 def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:

@@ -22,11 +22,11 @@ class BuildEvent:
     """One thing that happened to one step."""
 
     kind: EventKind
+    #: Counts from 1 over the whole build; 0 for what concerns no step.
     step: int
-    """Counts from 1 over the whole build; 0 for what concerns no step."""
     text: str = ""
+    #: Since the step began.
     elapsed_s: float = 0.0
-    """Since the step began."""
 
 
 Progress = Callable[[BuildEvent], None]

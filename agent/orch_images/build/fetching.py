@@ -19,8 +19,8 @@ from pathlib import Path
 from orch_images.build_errors import BuildError
 
 FETCH_BYTES_MAX = 4 * 1024**3
+#: The longest a server may stay silent.
 FETCH_TIMEOUT_S = 60.0
-"""The longest a server may stay silent."""
 _CHUNK_BYTES = 1024 * 1024
 _CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}\Z")
 

@@ -19,37 +19,37 @@ from orch_images.build.state import StageState
 from orch_images.build_errors import BuildError
 from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Instruction
-from orch_images.dockerfile.stages import Plan, Stage
+from orch_images.dockerfile.stages import BuildPlan, Stage
 from orch_images.errors import ImageError, ImageNotFound
 from orch_images.host_platform import PORTABLE
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.selection import select
-from orch_images.step_cache import Step
+from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 
+#: Brings an image to this node by its name and platform, or raises ImageError. May return another local name.
 FetchImage = Callable[[str, str], str | None]
-"""Brings an image to this node by its name and platform, or raises ImageError. May return another local name."""
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class PreparedStep:
     """A step that changes files, ready to be looked up or done."""
 
     key: Mapping[str, object]
+    #: Writes into a step's folder `diff`, above the given lower folders; may tell lines of output.
     write: Callable[[Path, tuple[str, ...], Output], None]
-    """Writes into a step's folder `diff`, above the given lower folders; may tell lines of output."""
+    #: Whether files are dated as on the client, which differs from one to the next.
     has_client_times: bool = False
-    """Whether files are dated as on the client, which differs from one to the next."""
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class SourceLocation:
     """Where COPY --from or a mount reads: the build's folder, a stage or an image."""
 
     tree: SourceTree
+    #: The stack of layers that is read; None for the build's folder, or a stage without any.
     chain_id: str | None
-    """The stack of layers that is read; None for the build's folder, or a stage without any."""
     is_context: bool
 
 
@@ -59,33 +59,33 @@ class Job:
 
     store: ImageStore
     runner: StepRunner
-    plan: Plan
+    plan: BuildPlan
     context: SourceTree
     build_args: Mapping[str, str]
     log: StepLog
     secrets: SecretFiles
     caches: CacheMounts
+    #: A folder of the store's staging area, for what is fetched or written aside.
     scratch: Path
-    """A folder of the store's staging area, for what is fetched or written aside."""
     agents: SshAgents
+    #: What the caller gave a name of its own: folders, and images by their names.
     named: Mapping[str, ContextFolder | str] = field(default_factory=dict)
-    """What the caller gave a name of its own: folders, and images by their names."""
     no_cache: bool = False
+    #: Stages whose steps are all done again.
     no_cache_stages: frozenset[str] = frozenset()
-    """Stages whose steps are all done again."""
+    #: Ask for images even if they are here.
     pull: bool = False
-    """Ask for images even if they are here."""
+    #: The target platform; empty for this node's own.
     platform: str = ""
-    """The target platform; empty for this node's own."""
     run: RunSettings = field(default_factory=RunSettings)
-    learned_steps: dict[str, Step] = field(default_factory=dict)
-    """What images say that were named as caches, by the keys of the layer cache."""
+    #: What images say that were named as caches, by the keys of the layer cache.
+    learned_steps: dict[str, CachedStep] = field(default_factory=dict)
     epoch_s: int | None = None
     fetch_image: FetchImage | None = None
     stop: threading.Event = field(default_factory=threading.Event)
     finished: dict[int, StageState] = field(default_factory=dict)
+    #: When each step is noted as used in the cache: see there.
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
-    """When each step is noted as used in the cache: see there."""
     _fetching: threading.Lock = field(default_factory=threading.Lock)
     _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
 
@@ -141,7 +141,7 @@ class Job:
         self.log.tell_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
         return image
 
-    def origin(self, name: str, stage: Stage) -> Origin:
+    def origin(self, name: str, stage: Stage) -> SourceLocation:
         """What `from=name` means within a stage; empty is the build's folder.
 
         Raises:
@@ -149,10 +149,10 @@ class Job:
             BuildError: it is a stage that this build did not make.
         """
         if not name:
-            return Origin(self.context, None, is_context=True)
+            return SourceLocation(self.context, None, is_context=True)
         given = self.named.get(name.lower())
         if isinstance(given, ContextFolder):
-            return Origin(context_tree(given), None, is_context=True)
+            return SourceLocation(context_tree(given), None, is_context=True)
         name = given or name
         earlier = self.plan.earlier(name, stage)
         if earlier:
@@ -165,4 +165,4 @@ class Job:
         else:
             chains, described = self.image(name, stage.platform).chain_ids, f"the image {name}"
         tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), described=described)
-        return Origin(tree, chains[-1] if chains else "", is_context=False)
+        return SourceLocation(tree, chains[-1] if chains else "", is_context=False)

@@ -6,7 +6,7 @@ import time
 from orch_images.build.events import BuildEvent, EventKind, Progress
 
 
-class Step:
+class StepProgress:
     """One step that has begun."""
 
     def __init__(self, log: "StepLog", number: int) -> None:
@@ -44,11 +44,11 @@ class StepLog:
         self._number = 0
         self._lock = threading.Lock()
 
-    def begin(self, text: str) -> Step:
+    def begin(self, text: str) -> StepProgress:
         """Give the next number to a step and tell its text."""
         with self._lock:
             self._number += 1
-            step = Step(self, self._number)
+            step = StepProgress(self, self._number)
             self._progress(BuildEvent(EventKind.BEGUN, self._number, text))
         return step
 

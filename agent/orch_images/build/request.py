@@ -18,7 +18,7 @@ _NUMBER_MAX = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class ContextListing:
     """A folder of the client: whose, its path there, and what is in it."""
 
     owner: str
@@ -77,12 +77,12 @@ class Wish:
         except binascii.Error as error:
             raise _malformed("secrets") from error
 
-    def listing(self, name: str) -> Listing:
+    def listing(self, name: str) -> ContextListing:
         """The build's folder, or a further one by its name."""
         listing = self.table("folders").get(name) if name else self.table("context")
         if not isinstance(listing, dict):
             raise _malformed("folders")
-        return Listing(_text(listing, "owner"), _text(listing, "folder"), listing.get("entries"))
+        return ContextListing(_text(listing, "owner"), _text(listing, "folder"), listing.get("entries"))
 
     def run_settings(
         self, *, is_privileged_allowed: bool, is_host_network_allowed: bool = False, network: BuildNetwork | None = None

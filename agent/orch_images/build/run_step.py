@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_images.build import sources
-from orch_images.build.job import Job, Origin, Prepared
+from orch_images.build.job import Job, PreparedStep, SourceLocation
 from orch_images.build.runner import Output, StepCommand, StepMount
 from orch_images.build.sources import Source
 from orch_images.build.state import StageState
@@ -25,11 +25,11 @@ from orch_images.layers.merged import Attributes, LayerWriter
 from orch_images.rootfs import DEFAULT_PATH
 
 NETWORKS = ("default", "host", "none")
+#: Where heredocs that name their own interpreter stand (as in BuildKit).
 _SCRIPTS = "/dev/pipes"
-"""Where heredocs that name their own interpreter stand (as in BuildKit)."""
 
 
-def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Prepared:
+def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
     """The step of a RUN.
 
     Raises:
@@ -99,7 +99,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         key["security"] = "insecure"
     if job.run.hosts:
         key["hosts"] = sorted(job.run.hosts.items())
-    return Prepared(key, write)
+    return PreparedStep(key, write)
 
 
 def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
@@ -149,7 +149,7 @@ def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str
 # ---- mounts --------------------------------------------------------------------------------------
 
 
-def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[Origin, Source]:
+def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[SourceLocation, Source]:
     origin = job.origin(spec.origin, stage)
     found = origin.tree.find(posixpath.normpath(spec.source).lstrip("/") or ".")
     if len(found) != 1:
@@ -157,7 +157,7 @@ def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[Origin, Source]:
     return origin, found[0]
 
 
-def _key(spec: MountSpec, bound: tuple[Origin, Source] | None) -> list[object]:
+def _key(spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> list[object]:
     """What the result depends on: the content of binds; of caches and secrets only where they stand (as BuildKit)."""
     content: object = ""
     if bound:
@@ -178,7 +178,7 @@ class _Mounter:
     held: contextlib.ExitStack
     fail: mount_specs.Fail
 
-    def mount(self, spec: MountSpec, bound: tuple[Origin, Source] | None) -> StepMount | None:
+    def mount(self, spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> StepMount | None:
         """The mount; None for an optional secret that was not given, or one that is only a variable."""
         match spec.kind:
             case "bind":
@@ -227,7 +227,7 @@ class _Mounter:
         return StepMount(spec.target, str(self.held.enter_context(self.job.secrets.file(spec))), read_only=True)
 
 
-def _bind_source(origin: Origin, source: Source, folder: Path, *, read_only: bool) -> str:
+def _bind_source(origin: SourceLocation, source: Source, folder: Path, *, read_only: bool) -> str:
     """What is mounted: the thing itself where it stands in one folder and is only read, else a copy beside the step."""
     node = source.node
     if read_only and not node.is_directory:
@@ -245,7 +245,7 @@ def _bind_source(origin: Origin, source: Source, folder: Path, *, read_only: boo
     return str(copy)
 
 
-def _copy_tree(origin: Origin, source: Source, target: Path, *, link: bool) -> None:
+def _copy_tree(origin: SourceLocation, source: Source, target: Path, *, link: bool) -> None:
     """Put what a folder holds into `target`; with `link` the files are the same ones, for reading only."""
     writer = LayerWriter(str(target), ())
     status = source.node.status

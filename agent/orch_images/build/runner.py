@@ -8,28 +8,28 @@ from typing import Protocol, TypeVar
 from orch_images.errors import NotPermitted
 
 _Result = TypeVar("_Result")
+#: Takes one line of the command's output, without its line feed.
 Output = Callable[[str], None]
-"""Takes one line of the command's output, without its line feed."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepMount:
     """Something mounted into the command's root file system for its time only."""
 
+    #: Absolute, within the container.
     target: str
-    """Absolute, within the container."""
+    #: A file or folder of the host; empty for a tmpfs.
     source: str
-    """A file or folder of the host; empty for a tmpfs."""
     read_only: bool
+    #: For a tmpfs: `size=...` and `mode=...`.
     options: tuple[str, ...] = ()
-    """For a tmpfs: `size=...` and `mode=...`."""
 
 
 class BuildNetwork(Protocol):
     """A build's own network, with outbound access."""
 
+    #: The address at which steps reach the node.
     host_gateway: str
-    """The address at which steps reach the node."""
 
     def namespace(self) -> str:
         """Returns the path of its network namespace."""
@@ -52,18 +52,18 @@ class BuildNetwork(Protocol):
 class RunSettings:
     """What all RUN of a build have in common."""
 
+    #: Where a step does not say: default, host or none.
     network: str = "default"
-    """Where a step does not say: default, host or none."""
+    #: Addresses by name, for /etc/hosts.
     hosts: Mapping[str, str] = field(default_factory=dict)
-    """Addresses by name, for /etc/hosts."""
+    #: Size of /dev/shm.
     shm_bytes: int | None = None
-    """Size of /dev/shm."""
+    #: Soft and hard limits by name (nofile); negative: none.
     ulimits: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    """Soft and hard limits by name (nofile); negative: none."""
+    #: Whether --security=insecure is granted, by the client and the node.
     may_be_insecure: bool = False
-    """Whether --security=insecure is granted, by the client and the node."""
+    #: What the mode `default` means. Without one it means the host's network.
     own_network: BuildNetwork | None = None
-    """What the mode `default` means. Without one it means the host's network."""
     may_use_host_network: bool = True
 
     def network_for(self, mode: str) -> BuildNetwork | None:
@@ -89,8 +89,8 @@ class RunSettings:
 class StepCommand:
     """A command and the root file system it runs in."""
 
+    #: Layers below, topmost first; at least one.
     lower_dirs: tuple[str, ...]
-    """Layers below, topmost first; at least one."""
     upper_dir: str
     work_dir: str
     args: tuple[str, ...]
@@ -98,13 +98,13 @@ class StepCommand:
     working_dir: str
     user: str
     mounts: tuple[StepMount, ...] = ()
+    #: False: `network`, or without that an empty network.
     host_network: bool = True
-    """False: `network`, or without that an empty network."""
     settings: RunSettings = RunSettings()
+    #: With all capabilities and devices of the node.
     is_insecure: bool = False
-    """With all capabilities and devices of the node."""
+    #: Set when the build has failed elsewhere: the command is then ended.
     stop: threading.Event | None = None
-    """Set when the build has failed elsewhere: the command is then ended."""
     network: BuildNetwork | None = None
 
 

@@ -15,8 +15,8 @@ from orch_images import files
 from orch_images.build_errors import BuildError
 from orch_images.dockerfile.mount_specs import MountSpec
 
+#: As the cluster's own secrets (docker's limit).
 SECRET_BYTES_MAX = 500 * 1024
-"""As the cluster's own secrets (docker's limit)."""
 DEFAULT_FOLDER = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the folder made there is private
 _PREFIX = "orch-build-secrets-"
 

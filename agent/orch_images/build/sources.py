@@ -20,12 +20,12 @@ class Source:
     """One thing to copy: a file, or a folder with what is below it."""
 
     node: Node
+    #: Its own name, which it keeps when it is copied into a folder.
     name: str
-    """Its own name, which it keeps when it is copied into a folder."""
+    #: As it was named or matched, from the tree's root, without links resolved.
     path: str = ""
-    """As it was named or matched, from the tree's root, without links resolved."""
+    #: ADD's habit: an archive is unpacked.
     unpack: bool = False
-    """ADD's habit: an archive is unpacked."""
 
 
 class SourceTree:

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from orch_model.build import session as protocol
 
+#: The id of the agent that is meant where none is named.
 DEFAULT_AGENT = "default"
-"""The id of the agent that is meant where none is named."""
+#: Connections to agents that one build may have open.
 CONNECTIONS_MAX = 32
-"""Connections to agents that one build may have open."""
 _READ_BYTES = 64 * 1024
 _NUMBER_BYTES = 4
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from orch_images import files
 from orch_images.build import copy_step, copying, reproducible, run_step
 from orch_images.build.contexts import ContextFolder
-from orch_images.build.job import Job, Prepared
-from orch_images.build.progress import Step as Told
+from orch_images.build.job import Job, PreparedStep
+from orch_images.build.progress import StepProgress as Told
 from orch_images.build.runner import Output
 from orch_images.build.state import StageState
 from orch_images.build_errors import BuildError, ContextError, StageStopped, StepFailed
@@ -28,11 +28,11 @@ from orch_images.host_platform import parse_platform
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.model import ImageConfig
 from orch_images.rootfs import DEFAULT_PATH
-from orch_images.step_cache import Step
+from orch_images.step_cache import CachedStep
 from orch_model.platforms import can_run
 
+#: Stages that are built at once.
 SIDE_BY_SIDE_MAX = 4
-"""Stages that are built at once."""
 _KEY_VERSION = 3
 _STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
 
@@ -186,7 +186,7 @@ class _StageBuild:
     # ---- the steps ------------------------------------------------------------------------------
 
     def _step(self, state: StageState, item: Instruction, told: Told) -> StageState:
-        prepared: Prepared | None
+        prepared: PreparedStep | None
         if item.keyword == "WORKDIR":
             state, prepared = self._workdir(state, item)
         elif item.keyword == "RUN":
@@ -203,7 +203,7 @@ class _StageBuild:
             return state.with_history(item.text)
         return self._layer(state, prepared, item.text, told)
 
-    def _layer(self, state: StageState, prepared: Prepared, text: str, told: Told) -> StageState:
+    def _layer(self, state: StageState, prepared: PreparedStep, text: str, told: Told) -> StageState:
         store, epoch_s = self._job.store, self._job.epoch_s
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if epoch_s is not None:
@@ -230,16 +230,16 @@ class _StageBuild:
                 created = reproducible.rfc3339(epoch_s)
             if any(upper.iterdir()):
                 layer = store.layers.adopt(upper, state.parent_chain, state.chain_ids)
-                step = Step(layer.chain_id, layer.diff_id, created)
+                step = CachedStep(layer.chain_id, layer.diff_id, created)
             else:
-                step = Step(state.parent_chain or "", "", created)
+                step = CachedStep(state.parent_chain or "", "", created)
         finally:
             files.remove_tree(folder)
         store.steps.put(key, step, used_ns)
         told.done()
         return state.with_step(step, text, key)
 
-    def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, Prepared | None]:
+    def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
         given = self._job.expanded(state, item, item.args[0])
         path = posixpath.normpath(posixpath.join("/", state.config.working_dir, given))
         state = replace(state, config=replace(state.config, working_dir=path))
@@ -255,7 +255,7 @@ class _StageBuild:
         def write(folder: Path, lower: tuple[str, ...], _output: Output) -> None:
             LayerWriter(str(folder / "diff"), lower).make_directory(path, Attributes(*owner))
 
-        return state, Prepared({"step": "WORKDIR", "path": path, "owner": owner}, write)
+        return state, PreparedStep({"step": "WORKDIR", "path": path, "owner": owner}, write)
 
 
 def _like(upper: Path, lower: str) -> None:

@@ -4,10 +4,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from orch_images.model import HistoryEntry, ImageConfig
-from orch_images.step_cache import Step
+from orch_images.step_cache import CachedStep
 
+#: What history says of each entry, and behind it the key of a step.
 COMMENT = "orch image build"
-"""What history says of each entry, and behind it the key of a step."""
 KEY_CHARACTERS = 64
 
 
@@ -19,12 +19,12 @@ class StageState:
     diff_ids: tuple[str, ...] = ()
     chain_ids: tuple[str, ...] = ()
     history: tuple[HistoryEntry, ...] = ()
+    #: Build arguments declared in this stage so far, less those that an ENV after them has set.
     args: Mapping[str, str] = field(default_factory=dict)
-    """Build arguments declared in this stage so far, less those that an ENV after them has set."""
+    #: When the last step that changed files was done, RFC 3339.
     created: str = ""
-    """When the last step that changed files was done, RFC 3339."""
+    #: Whether CMD was given in this stage: an inherited one ends with ENTRYPOINT.
     sets_cmd: bool = False
-    """Whether CMD was given in this stage: an inherited one ends with ENTRYPOINT."""
 
     @property
     def parent_chain(self) -> str | None:
@@ -45,7 +45,7 @@ class StageState:
         """The state with a line of history for an instruction that changed no file."""
         return replace(self, history=(*self.history, _entry(text, self.created, empty_layer=True)))
 
-    def with_step(self, step: Step, text: str, key: str) -> "StageState":
+    def with_step(self, step: CachedStep, text: str, key: str) -> "StageState":
         """The state with a step's layer on top (if it gave one) and a line of history that names its key."""
         history = (*self.history, _entry(text, step.created, empty_layer=not step.diff_id, key=key))
         if not step.diff_id:
@@ -64,9 +64,11 @@ def _entry(text: str, created: str, *, empty_layer: bool, key: str = "") -> Hist
     return HistoryEntry(created_by=text, empty_layer=empty_layer, created=created, comment=comment)
 
 
-def steps_of(history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids: Sequence[str]) -> dict[str, Step]:
+def steps_of(
+    history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids: Sequence[str]
+) -> dict[str, CachedStep]:
     """The steps that made an image, by their keys in the layer cache, as far as its history names them."""
-    found: dict[str, Step] = {}
+    found: dict[str, CachedStep] = {}
     layers = iter(zip(diff_ids, chain_ids, strict=True))
     diff_id = chain_id = ""
     for entry in history:
@@ -74,5 +76,5 @@ def steps_of(history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids
             diff_id, chain_id = next(layers, ("", ""))
         comment, _, key = entry.comment.rpartition(" ")
         if comment == COMMENT and len(key) == KEY_CHARACTERS:
-            found[key] = Step(chain_id, "" if entry.empty_layer else diff_id, entry.created)
+            found[key] = CachedStep(chain_id, "" if entry.empty_layer else diff_id, entry.created)
     return found

@@ -20,16 +20,16 @@ class Heredoc:
 
     name: str
     body: str
+    #: Whether variables are replaced: not if the name was quoted.
     expand: bool
-    """Whether variables are replaced: not if the name was quoted."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogicalLine:
     """One instruction with its continuations joined."""
 
+    #: Line where it begins, from 1.
     number: int
-    """Line where it begins, from 1."""
     text: str
     heredocs: tuple[Heredoc, ...] = ()
 

@@ -13,8 +13,8 @@ from orch_runtime.errors import InvalidConfig
 from orch_runtime.signals import signal_number
 
 DEFAULT_SHELL = ("/bin/sh", "-c")
+#: All variables of an image, and all labels; the kernel takes no larger environment.
 SETTINGS_CHARACTERS_MAX = 1024 * 1024
-"""All variables of an image, and all labels; the kernel takes no larger environment."""
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?\Z", re.IGNORECASE)
 _DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|ms|s|m|h))+\Z")
 _DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ns|us|ms|s|m|h)")

@@ -31,11 +31,11 @@ class MountSpec:
     """One `--mount` with its defaults filled in."""
 
     kind: str
+    #: Absolute; empty for a secret that is only an environment variable.
     target: str
-    """Absolute; empty for a secret that is only an environment variable."""
     source: str = "/"
+    #: A stage or image; empty for the build's folder.
     origin: str = ""
-    """A stage or image; empty for the build's folder."""
     id: str = ""
     sharing: str = "shared"
     read_only: bool = False

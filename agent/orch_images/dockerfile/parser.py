@@ -22,16 +22,16 @@ _FLAGS: Mapping[str, frozenset[str]] = {
 }
 _REPEATED = frozenset({"mount", "exclude"})
 INSTRUCTIONS_MAX = 10_000
+#: Of one instruction.
 _OPTIONS_MAX = 200
-"""Of one instruction."""
 _SWITCHES = frozenset({"link", "parents", "unpack", "keep-git-dir"})
 _TRUTH = {"true": "true", "1": "true", "false": "", "0": ""}
 _NOT_IN_ONBUILD = ("ONBUILD", "FROM", "MAINTAINER")
 _SINGLE = ("STOPSIGNAL", "USER", "WORKDIR", "MAINTAINER")
 _COMMANDS = ("RUN", "CMD", "ENTRYPOINT", "SHELL")
 _PAIRS = ("ENV", "LABEL")
+#: Their words are divided at every blank, quoted or not (as BuildKit does); a list in JSON is the way out.
 _SPLIT_AT_BLANKS = frozenset({"EXPOSE", "VOLUME", "COPY", "ADD", "FROM"})
-"""Their words are divided at every blank, quoted or not (as BuildKit does); a list in JSON is the way out."""
 _WORDS = ("EXPOSE", "VOLUME", "ARG", "COPY", "ADD", "FROM")
 INSTRUCTIONS = frozenset({*_SINGLE, *_COMMANDS, *_PAIRS, *_WORDS, "HEALTHCHECK", "ONBUILD"})
 _FLAG = re.compile(r"--([a-z-]+)(?:=(.*))?\Z", re.DOTALL)
@@ -46,15 +46,15 @@ class Instruction:
 
     keyword: str
     line: int
+    #: The whole instruction on one line, as people see it in progress and history.
     text: str
-    """The whole instruction on one line, as people see it in progress and history."""
+    #: Words; for ENV and LABEL keys and values in turn; for a command in shell form one line.
     args: tuple[str, ...]
-    """Words; for ENV and LABEL keys and values in turn; for a command in shell form one line."""
     json_form: bool = False
+    #: Options given once; a switch is `true` or empty.
     flags: Mapping[str, str] = field(default_factory=dict)
-    """Options given once; a switch is `true` or empty."""
+    #: Options that may be given several times: --mount and --exclude.
     repeated: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Options that may be given several times: --mount and --exclude."""
     heredocs: tuple[Heredoc, ...] = ()
 
 

@@ -13,11 +13,11 @@ from orch_model.support.decimals import is_decimal
 
 SCRATCH = "scratch"
 STAGES_MAX = 500
+#: Of one stage.
 ARGS_MAX = 1000
-"""Of one stage."""
 _PROXY_ARGS = ("HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY")
+#: Build arguments that need no ARG (docker's reference, Predefined ARGs).
 PREDEFINED_ARGS = frozenset({*_PROXY_ARGS, *(name.lower() for name in _PROXY_ARGS)})
-"""Build arguments that need no ARG (docker's reference, Predefined ARGs)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,15 +25,15 @@ class Stage:
     """One FROM with what follows it."""
 
     index: int
+    #: As given by AS, in lower case; empty without.
     name: str
-    """As given by AS, in lower case; empty without."""
+    #: A stage's number as `#2`, `scratch`, `@` with what the caller gave that name, or the name of an image.
     base: str
-    """A stage's number as `#2`, `scratch`, `@` with what the caller gave that name, or the name of an image."""
     line: int
     text: str
     instructions: tuple[Instruction, ...]
+    #: From `FROM --platform`; empty for the platform of the build.
     platform: str = ""
-    """From `FROM --platform`; empty for the platform of the build."""
 
     @property
     def label(self) -> str:
@@ -42,16 +42,16 @@ class Stage:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BuildPlan:
     """All stages, and the global arguments that stages may take over by ARG."""
 
     dockerfile: Dockerfile
     stages: tuple[Stage, ...]
     global_args: Mapping[str, str]
+    #: Build arguments that some ARG takes.
     consumed_args: frozenset[str]
-    """Build arguments that some ARG takes."""
+    #: Names that the caller has given another meaning: folders and images, before stages and images of that name.
     named: frozenset[str] = frozenset()
-    """Names that the caller has given another meaning: folders and images, before stages and images of that name."""
 
     def find(self, name: str) -> Stage | None:
         """A stage by its name or number; a later stage of the same name wins."""
@@ -121,8 +121,8 @@ def platform_problem(platform: str) -> str:
 
 def plan(
     dockerfile: Dockerfile, build_args: Mapping[str, str], named: Collection[str] = (), platform: str = ""
-) -> Plan:
-    """Divide a Dockerfile into stages and replace the variables of each FROM; for `named` see `Plan`.
+) -> BuildPlan:
+    """Divide a Dockerfile into stages and replace the variables of each FROM; for `named` see `BuildPlan`.
 
     Raises:
         DockerfileError: a FROM is wrong.
@@ -144,7 +144,7 @@ def plan(
         stages.append(_stage(dockerfile, items[position], rest, tuple(stages), global_args, named=named))
         position = end
     consumed = {name.partition("=")[0] for item in items if item.keyword == "ARG" for name in item.args}
-    return Plan(dockerfile, tuple(stages), global_args, frozenset(consumed), frozenset(named))
+    return BuildPlan(dockerfile, tuple(stages), global_args, frozenset(consumed), frozenset(named))
 
 
 def declare_args(

@@ -30,13 +30,13 @@ class PathProblem(ImageError):  # noqa: N818 - named for the condition, as the t
 class Node:
     """One file or folder of the stack, as it appears from above."""
 
+    #: Within the stack, from the root, without links: `/` or `/a/b`.
     path: str
-    """Within the stack, from the root, without links: `/` or `/a/b`."""
     status: os.stat_result
+    #: Where the topmost copy lies on the host.
     source: str
-    """Where the topmost copy lies on the host."""
+    #: For a folder, those on the host whose content is merged, topmost first.
     folders: tuple[str, ...] = ()
-    """For a folder, those on the host whose content is merged, topmost first."""
 
     @property
     def is_directory(self) -> bool:
@@ -167,8 +167,8 @@ class Attributes:
 
     uid: int | None = None
     gid: int | None = None
+    #: The permission bits, or what makes them of a file's mode.
     mode: int | Callable[[int], int] | None = None
-    """The permission bits, or what makes them of a file's mode."""
 
     def mode_of(self, mode: int) -> int:
         """The permission bits of a copy, for its source's whole mode."""

@@ -26,8 +26,8 @@ class Written:
     """What a layer's tar holds."""
 
     entries: int
+    #: Bytes of the files, hard links counted once.
     size_bytes: int
-    """Bytes of the files, hard links counted once."""
 
 
 def write_layer(root: str, write: Callable[[bytes], object]) -> Written:

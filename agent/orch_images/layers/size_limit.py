@@ -11,10 +11,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+#: How often callers should check. Most checks cost one statvfs(2).
 CHECK_INTERVAL_S = 1.0
-"""How often callers should check. Most checks cost one statvfs(2)."""
+#: Directories that are nested deeper count as a violation, because each level holds a descriptor.
 DEPTH_MAX = 256
-"""Directories that are nested deeper count as a violation, because each level holds a descriptor."""
 _MEASURE_INTERVAL_S = 60.0
 _BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
 _ENTRY_BYTES = 4096  # the least that a file counts, so that empty files cannot use unlimited inodes

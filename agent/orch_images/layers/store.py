@@ -35,20 +35,17 @@ _TREE = "diff"
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """A layer in the store.
-
-    Attributes:
-        origin: where its archive came from, `registry/repository@digest`; empty: not from a registry.
-        origin_bytes: size of that archive.
-        origin_type: its media type.
-    """
+    """A layer in the store."""
 
     chain_id: str
     diff_id: str
     entries: int
     size_bytes: int
+    #: Where its archive came from, `registry/repository@digest`; empty: not from a registry.
     origin: str = ""
+    #: Size of that archive.
     origin_bytes: int = 0
+    #: Its media type.
     origin_type: str = ""
 
 

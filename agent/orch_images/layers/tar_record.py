@@ -23,8 +23,8 @@ from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import ArchiveRefused, StoreCorrupt
 from orch_images.layers.safe_path import Beneath
 
+#: A larger record is given up: the layer can be used, and not be written again. A million entries need some 50 MiB.
 RECORD_BYTES_MAX = 256 * 1024 * 1024
-"""A larger record is given up: the layer can be used, and not be written again. A million entries need some 50 MiB."""
 _RECORD = "tar.record"
 _REPLACED = "replaced"
 _FRAME = struct.Struct(">IHQ")

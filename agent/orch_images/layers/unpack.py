@@ -22,7 +22,7 @@ from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node,
 from orch_images.layers.safe_path import OPAQUE_XATTR, Beneath, is_whiteout, split_path
 from orch_images.layers.tar_record import TarRecorder
 from orch_images.limits import UnpackLimits
-from orch_images.tar.reader import EntryKind, TarEntry, TarStream
+from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
 
 WHITEOUT_PREFIX = ".wh."
 OPAQUE_NAME = ".wh..wh..opq"
@@ -108,13 +108,13 @@ class Extractor:
         self._make_parents(beneath, parts[:-1])
         if self._whiteouts and parts[-1].startswith(WHITEOUT_PREFIX):
             self._whiteout(beneath, parts)
-        elif entry.kind is EntryKind.DIRECTORY:
+        elif entry.kind is TarEntryKind.DIRECTORY:
             self._directory(beneath, entry, parts)
-        elif entry.kind is EntryKind.HARD_LINK:
+        elif entry.kind is TarEntryKind.HARD_LINK:
             self._hard_link(beneath, entry, parts, content)
-        elif entry.kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
+        elif entry.kind in (TarEntryKind.CHARACTER_DEVICE, TarEntryKind.BLOCK_DEVICE):
             self._skip_device(beneath, entry, parts)
-        elif entry.kind is EntryKind.FILE:
+        elif entry.kind is TarEntryKind.FILE:
             self._file(self._clear(beneath, parts), entry, parts, content)
         else:
             _make_link_or_fifo(self._clear(beneath, parts), parts[-1], entry)
@@ -254,7 +254,7 @@ class Extractor:
 
     def _skip_device(self, beneath: Beneath, entry: TarEntry, parts: _Parts) -> None:
         self._skipped_devices.add(parts)
-        if self._whiteouts and entry.kind is EntryKind.CHARACTER_DEVICE and entry.device == (0, 0):
+        if self._whiteouts and entry.kind is TarEntryKind.CHARACTER_DEVICE and entry.device == (0, 0):
             _make_whiteout(self._clear(beneath, parts), parts[-1])
         else:
             self._delete(beneath, parts)
@@ -312,13 +312,13 @@ def _set_metadata(descriptor: int, entry: TarEntry) -> None:
 
 
 def _make_link_or_fifo(parent: int, name: str, entry: TarEntry) -> None:
-    if entry.kind is EntryKind.SYMLINK:
+    if entry.kind is TarEntryKind.SYMLINK:
         _check_link(entry)
         os.symlink(entry.target, name, dir_fd=parent)
     else:
         os.mkfifo(name, 0o600, dir_fd=parent)
     os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
-    if entry.kind is EntryKind.FIFO:
+    if entry.kind is TarEntryKind.FIFO:
         os.chmod(name, entry.mode, dir_fd=parent)
     os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=parent, follow_symlinks=False)
 

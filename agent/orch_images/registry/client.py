@@ -30,8 +30,8 @@ from orch_images.registry.errors import (
     RegistryUnreachable,
 )
 from orch_images.registry.pace import Patience, let_go, retry_after_s, steadily
-from orch_images.registry.proxies import Proxy, proxy_for
-from orch_images.registry.settings import Endpoint, Settings
+from orch_images.registry.proxies import HttpProxy, proxy_for
+from orch_images.registry.settings import RegistryEndpoint, Settings
 from orch_proto.version import VERSION
 
 CONNECT_TIMEOUT_S = 10.0
@@ -86,7 +86,7 @@ class RegistryClient:
         self._mirrors = sum(endpoint.registry != name.registry for endpoint in self._endpoints)
         self._actions = "pull,push" if pushes else "pull"
         self._find_credentials = find_credentials
-        self._pools: dict[tuple[bool, str, Proxy | None], urllib3.PoolManager] = {}
+        self._pools: dict[tuple[bool, str, HttpProxy | None], urllib3.PoolManager] = {}
         #: Another repository that a token must let us read, to take a blob from it.
         self._mounts_from = ""
         #: What is sent as Authorization, by endpoint.
@@ -107,7 +107,7 @@ class RegistryClient:
             RegistryError: it does not.
         """
 
-        def ask(endpoint: Endpoint) -> None:
+        def ask(endpoint: RegistryEndpoint) -> None:
             let_go(self._exchange(endpoint, "GET", f"{endpoint.url}/v2/", {}, (_HTTP_OK,)))
 
         self._each(ask, self._endpoints[self._mirrors :])
@@ -156,7 +156,7 @@ class RegistryClient:
     def has_blob(self, digest: str) -> bool:
         """Whether the repository has a blob."""
 
-        def ask(endpoint: Endpoint) -> bool:
+        def ask(endpoint: RegistryEndpoint) -> bool:
             url = f"{endpoint.url}/v2/{self._name.repository}/blobs/{digest}"
             answer = self._exchange(endpoint, "HEAD", url, {}, (_HTTP_OK, _HTTP_NOT_FOUND))
             let_go(answer)
@@ -167,7 +167,7 @@ class RegistryClient:
     def mount_blob(self, digest: str, repository: str) -> bool:
         """Have a blob that another repository of the registry has; whether the registry does that."""
 
-        def ask(endpoint: Endpoint) -> bool:
+        def ask(endpoint: RegistryEndpoint) -> bool:
             query = urlencode({"mount": digest, "from": repository})
             url = f"{endpoint.url}/v2/{self._name.repository}/blobs/uploads/?{query}"
             answer = self._exchange(endpoint, "POST", url, {"Content-Length": "0"}, (_HTTP_CREATED, _HTTP_ACCEPTED))
@@ -180,7 +180,7 @@ class RegistryClient:
     def push_blob(self, digest: str, content: bytes | BinaryIO, size_bytes: int) -> None:
         """Upload a blob in one piece; the registry checks its digest."""
 
-        def ask(endpoint: Endpoint) -> None:
+        def ask(endpoint: RegistryEndpoint) -> None:
             begin = f"{endpoint.url}/v2/{self._name.repository}/blobs/uploads/"
             answer = self._exchange(endpoint, "POST", begin, {"Content-Length": "0"}, (_HTTP_ACCEPTED,))
             let_go(answer)
@@ -196,7 +196,7 @@ class RegistryClient:
     def push_manifest(self, tag: str, raw: bytes, media_type: str) -> None:
         """Have a tag mean a manifest whose blobs are all there."""
 
-        def ask(endpoint: Endpoint) -> None:
+        def ask(endpoint: RegistryEndpoint) -> None:
             url = f"{endpoint.url}/v2/{self._name.repository}/manifests/{tag}"
             answer = self._exchange(endpoint, "PUT", url, {"Content-Type": media_type}, _HTTP_STORED, body=raw)
             let_go(answer)
@@ -205,7 +205,7 @@ class RegistryClient:
 
     # ---- endpoints ---------------------------------------------------------------------------------
 
-    def _each(self, ask: Callable[[Endpoint], T], endpoints: Collection[Endpoint] = ()) -> T:
+    def _each(self, ask: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint] = ()) -> T:
         """Ask one endpoint after the other, of all or some, until one has an answer; wait for a busy one."""
         while True:
             try:
@@ -214,7 +214,7 @@ class RegistryClient:
                 if not self._patience.wait(busy):
                     raise
 
-    def _one_of(self, ask: Callable[[Endpoint], T], endpoints: Collection[Endpoint]) -> T:
+    def _one_of(self, ask: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint]) -> T:
         failures: list[str] = []
         refused: RegistryError | None = None
         for endpoint in endpoints:
@@ -229,7 +229,7 @@ class RegistryClient:
         raise RegistryUnreachable(f"cannot reach the registry {self._name.registry}: {'; '.join(failures)}")
 
     def _read(
-        self, endpoint: Endpoint, path: str, limit_bytes: int, headers: Mapping[str, str]
+        self, endpoint: RegistryEndpoint, path: str, limit_bytes: int, headers: Mapping[str, str]
     ) -> tuple[bytes, Mapping[str, str]]:
         answer = self._ask(endpoint, path, headers)
         try:
@@ -238,7 +238,7 @@ class RegistryClient:
             let_go(answer)
 
     def _ask(
-        self, endpoint: Endpoint, path: str, headers: Mapping[str, str], *, may_end: bool = False
+        self, endpoint: RegistryEndpoint, path: str, headers: Mapping[str, str], *, may_end: bool = False
     ) -> urllib3.BaseHTTPResponse:
         """One GET; the answer is a success.
 
@@ -249,7 +249,7 @@ class RegistryClient:
 
     def _exchange(
         self,
-        endpoint: Endpoint,
+        endpoint: RegistryEndpoint,
         method: str,
         url: str,
         headers: Mapping[str, str],
@@ -287,7 +287,7 @@ class RegistryClient:
 
     def _send(
         self,
-        endpoint: Endpoint,
+        endpoint: RegistryEndpoint,
         method: str,
         url: str,
         headers: Mapping[str, str],
@@ -328,7 +328,7 @@ class RegistryClient:
                 )
         raise RegistryError(f"the registry {self._name.registry} sends us round in circles; look after it")
 
-    def _pool(self, endpoint: Endpoint, url: str) -> urllib3.PoolManager:
+    def _pool(self, endpoint: RegistryEndpoint, url: str) -> urllib3.PoolManager:
         proxy = proxy_for(url, os.environ)
         key = (endpoint.verify, endpoint.ca, proxy)
         with self._lock:
@@ -352,7 +352,9 @@ class RegistryClient:
 
     # ---- who we are --------------------------------------------------------------------------------
 
-    def _authenticate(self, endpoint: Endpoint, offered: Collection[challenges.Challenge], *, stale: str) -> str:
+    def _authenticate(
+        self, endpoint: RegistryEndpoint, offered: Collection[challenges.Challenge], *, stale: str
+    ) -> str:
         """Answer a registry's question who asks; returns the header to send.
 
         Args:
@@ -378,7 +380,7 @@ class RegistryClient:
             self._authorization[endpoint.url] = header
         return header
 
-    def _token(self, endpoint: Endpoint, challenge: Mapping[str, str], credentials: Credentials | None) -> str:
+    def _token(self, endpoint: RegistryEndpoint, challenge: Mapping[str, str], credentials: Credentials | None) -> str:
         realm = challenge.get("realm", "")
         allowed = ("https",) if endpoint.verify and endpoint.url.startswith("https:") else ("https", "http")
         if urlsplit(realm).scheme not in allowed:

@@ -1,4 +1,4 @@
-"""By which name and password this node speaks with a registry: the cluster's, or its own (`orch_model.support.docker_logins`)."""
+"""By which name and password this node speaks with a registry: the cluster's, or its own (`docker_logins`)."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -25,14 +25,11 @@ class RegistryDenied(RegistryError):
 
 
 class RegistryBusy(RegistryError):
-    """Raised for 429, 502, 503 and 504.
-
-    Attributes:
-        retry_after_s: when to come back, if the registry says so; else 0.
-    """
+    """Raised for 429, 502, 503 and 504."""
 
     def __init__(self, message: str, retry_after_s: float) -> None:
         super().__init__(message)
+        #: When to come back, if the registry says so; else 0.
         self.retry_after_s = retry_after_s
 
 

@@ -17,12 +17,12 @@ from orch_images.digests import CHUNK_BYTES
 from orch_images.registry.errors import RegistryBusy
 
 WINDOW_S = 60.0
+#: In each window; a line of 10 kbit/s brings more.
 LEAST_BYTES = 64 * 1024
-"""In each window; a line of 10 kbit/s brings more."""
 
 
+#: How long one pull or push waits in all for a registry that has no time.
 BUSY_WAIT_S = 120.0
-"""How long one pull or push waits in all for a registry that has no time."""
 _BUSY_FIRST_S = 1.0
 _REST_BYTES = 64 * 1024
 _SECONDS_DIGITS = 10

@@ -16,7 +16,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 @dataclass(frozen=True, slots=True)
-class Proxy:
+class HttpProxy:
     """An HTTP proxy."""
 
     #: Scheme, host and port, without the login.
@@ -24,7 +24,7 @@ class Proxy:
     credentials: Credentials | None = field(repr=False)
 
 
-def proxy_for(url: str, environment: Mapping[str, str]) -> Proxy | None:
+def proxy_for(url: str, environment: Mapping[str, str]) -> HttpProxy | None:
     """Returns the proxy for `url`, or None to connect directly. Loopback is always direct.
 
     Raises:
@@ -47,7 +47,7 @@ def proxy_for(url: str, environment: Mapping[str, str]) -> Proxy | None:
         if proxy.scheme in _DEFAULT_PORTS and proxy.host:
             user, _, password = (proxy.auth or "").partition(":")
             credentials = Credentials(unquote(user), unquote(password)) if proxy.auth else None
-            return Proxy(f"{proxy.scheme}://{proxy.netloc}", credentials)
+            return HttpProxy(f"{proxy.scheme}://{proxy.netloc}", credentials)
     raise SettingsInvalid(
         f"cannot use {name} on the node: it is not a valid http:// or https:// URL; "
         "set it to http://[USER:PASSWORD@]HOST:PORT with special characters percent-encoded, and restart orchd"

@@ -31,19 +31,16 @@ _HOSTS = {DEFAULT_REGISTRY: "registry-1.docker.io"}
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
-    """One place to ask for the images of a registry.
+class RegistryEndpoint:
+    """One place to ask for the images of a registry."""
 
-    Attributes:
-        url: scheme, host and perhaps a path; without a slash at the end.
-        verify: whether its certificate is checked.
-        ca: file of the authorities to check it by; the system's without.
-        registry: whose credentials are meant for it; empty for a mirror of another host.
-    """
-
+    #: Scheme, host and perhaps a path; without a slash at the end.
     url: str
+    #: Whether its certificate is checked.
     verify: bool = True
+    #: File of the authorities to check it by; the system's without.
     ca: str = ""
+    #: Whose credentials are meant for it; empty for a mirror of another host.
     registry: str = ""
 
 
@@ -62,22 +59,22 @@ class Settings:
 
     registries: Mapping[str, RegistrySettings] = field(default_factory=dict)
 
-    def endpoints(self, registry: str, *, with_mirrors: bool = True) -> tuple[Endpoint, ...]:
+    def endpoints(self, registry: str, *, with_mirrors: bool = True) -> tuple[RegistryEndpoint, ...]:
         """Where to ask for a registry's images, best first: its mirrors, then itself.
 
         A registry on this machine's loopback may speak plain HTTP, as with Docker.
         """
         said = self.registries.get(registry, RegistrySettings())
-        found: list[Endpoint] = []
+        found: list[RegistryEndpoint] = []
         for mirror in said.mirrors if with_mirrors else ():
             host = urlsplit(mirror).netloc
             of_mirror = self.registries.get(host, RegistrySettings())
-            found.append(Endpoint(mirror.rstrip("/"), not of_mirror.insecure, of_mirror.ca, host))
+            found.append(RegistryEndpoint(mirror.rstrip("/"), not of_mirror.insecure, of_mirror.ca, host))
         host = _HOSTS.get(registry, registry)
         insecure = said.insecure or is_loopback(registry)
-        found.append(Endpoint(f"https://{host}", not insecure, said.ca, registry))
+        found.append(RegistryEndpoint(f"https://{host}", not insecure, said.ca, registry))
         if insecure:
-            found.append(Endpoint(f"http://{host}", registry=registry))
+            found.append(RegistryEndpoint(f"http://{host}", registry=registry))
         return tuple(found)
 
 

@@ -24,7 +24,7 @@ _XATTR_PREFIX = "SCHILY.xattr."
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
 
-class EntryKind(enum.Enum):
+class TarEntryKind(enum.Enum):
     """What an entry of an archive is."""
 
     FILE = "file"
@@ -37,16 +37,16 @@ class EntryKind(enum.Enum):
 
 
 _KINDS = {
-    b"0": EntryKind.FILE,
-    b"\0": EntryKind.FILE,
-    b"7": EntryKind.FILE,
-    b"S": EntryKind.FILE,
-    b"1": EntryKind.HARD_LINK,
-    b"2": EntryKind.SYMLINK,
-    b"3": EntryKind.CHARACTER_DEVICE,
-    b"4": EntryKind.BLOCK_DEVICE,
-    b"5": EntryKind.DIRECTORY,
-    b"6": EntryKind.FIFO,
+    b"0": TarEntryKind.FILE,
+    b"\0": TarEntryKind.FILE,
+    b"7": TarEntryKind.FILE,
+    b"S": TarEntryKind.FILE,
+    b"1": TarEntryKind.HARD_LINK,
+    b"2": TarEntryKind.SYMLINK,
+    b"3": TarEntryKind.CHARACTER_DEVICE,
+    b"4": TarEntryKind.BLOCK_DEVICE,
+    b"5": TarEntryKind.DIRECTORY,
+    b"6": TarEntryKind.FIFO,
 }
 
 
@@ -55,7 +55,7 @@ class TarEntry:
     """One entry; `name` and `target` are as in the archive (surrogate escapes for bytes that are not UTF-8)."""
 
     name: str
-    kind: EntryKind
+    kind: TarEntryKind
     mode: int = 0o644
     uid: int = 0
     gid: int = 0
@@ -129,7 +129,7 @@ class TarStream:
             entry = self._entry(header, pax, long_name, long_target)
             self._content_left = entry.size
             self._padding = -entry.size % BLOCK_BYTES
-            if entry.kind is EntryKind.FILE and (flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax):
+            if entry.kind is TarEntryKind.FILE and (flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax):
                 entry = self._sparse_entry(entry, header, pax)
             pax, long_name, long_target = {}, None, None
             yield entry
@@ -273,14 +273,14 @@ class TarStream:
         raw_name = pax.get("GNU.sparse.name") or pax.get("path") or long_name or _ustar_name(header)
         raw_target = pax.get("linkpath") or long_target or _text(header[157:257])
         kind = _KINDS[flag]
-        if kind is EntryKind.FILE and raw_name.endswith(b"/") and flag != b"7":
-            kind = EntryKind.DIRECTORY  # how archives older than ustar write directories
+        if kind is TarEntryKind.FILE and raw_name.endswith(b"/") and flag != b"7":
+            kind = TarEntryKind.DIRECTORY  # how archives older than ustar write directories
         size = _pax_int(pax, "size", _number(header[124:136], "size"), _SIZE_MAX)
         for raw in (raw_name, raw_target):
             if b"\0" in raw or len(raw) > self._limits.path_bytes:
                 raise _malformed(f"a path is longer than {self._limits.path_bytes} bytes or holds a zero byte")
         device = (0, 0)
-        if kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
+        if kind in (TarEntryKind.CHARACTER_DEVICE, TarEntryKind.BLOCK_DEVICE):
             device = (_number(header[329:337], "device"), _number(header[337:345], "device"))
         return TarEntry(
             name=_decode(raw_name),
@@ -288,11 +288,11 @@ class TarStream:
             mode=_number(header[100:108], "mode") & 0o7777,
             uid=_pax_int(pax, "uid", _number(header[108:116], "uid"), _ID_MAX),
             gid=_pax_int(pax, "gid", _number(header[116:124], "gid"), _ID_MAX),
-            size=size if kind is EntryKind.FILE else 0,
+            size=size if kind is TarEntryKind.FILE else 0,
             mtime_ns=_mtime_ns(header, pax),
             target=_decode(raw_target),
             device=device,
-            extents=(sparse.Extent(0, size),) if kind is EntryKind.FILE else (),
+            extents=(sparse.Extent(0, size),) if kind is TarEntryKind.FILE else (),
             xattrs={
                 key.removeprefix(_XATTR_PREFIX): value for key, value in pax.items() if key.startswith(_XATTR_PREFIX)
             },

@@ -22,8 +22,8 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.protocol import Network
 from orch_network.wire import Wire
 
+#: Marks the VLAN interfaces that were made here, and so may be removed.
 _ALIAS = "orch"
-"""Marks the VLAN interfaces that were made here, and so may be removed."""
 
 
 class Wires:
@@ -85,7 +85,7 @@ class Wires:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class DirectNetworkContext:
     """What a segment shares with the others of its node; ``task_path`` tells where a task's namespace is mounted."""
 
     wires: Wires
@@ -96,7 +96,9 @@ class Surroundings:
 class Segment(Router):
     """The part of a wire that this node's tasks of one network stand on."""
 
-    def __init__(self, network: Network, uplink: Uplink, path: str, link_name: str, around: Surroundings) -> None:
+    def __init__(
+        self, network: Network, uplink: Uplink, path: str, link_name: str, around: DirectNetworkContext
+    ) -> None:
         super().__init__(network, uplink, path, link_name)
         wire = network.wire
         assert wire is not None

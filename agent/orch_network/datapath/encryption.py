@@ -19,25 +19,22 @@ from orch_network.errors import Conflict, KernelError
 from orch_network.kernel import netns, wireguard
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
-from orch_network.kernel.wireguard import NETLINK_GENERIC, Peer
+from orch_network.kernel.wireguard import NETLINK_GENERIC, WireGuardPeer
 
 _DEVICE = "wg0"
 
 
 class Encryption:
-    """The namespace and its device; both are made by ``open`` where the kernel has WireGuard.
-
-    Attributes:
-        key: the node's public key; empty where nothing can be encrypted.
-    """
+    """The namespace and its device; both are made by ``open`` where the kernel has WireGuard."""
 
     def __init__(self, namespaces: netns.Namespaces, path: str) -> None:
+        #: The node's public key; empty where nothing can be encrypted.
         self.key = b""
         self._path = path
         self._namespaces = namespaces
         self._why_not = "its kernel has no WireGuard"
         self._family = 0
-        self._peers: frozenset[Peer] | None = None
+        self._peers: frozenset[WireGuardPeer] | None = None
         self._local = b""
         self._port = 0
         self._mtu = 0
@@ -96,7 +93,7 @@ class Encryption:
             self.repair()
         return self._link
 
-    def set_peers(self, peers: Iterable[Peer]) -> None:
+    def set_peers(self, peers: Iterable[WireGuardPeer]) -> None:
         """Replace the nodes that are spoken with."""
         self._peers = frozenset(peers)
         self.repair()
@@ -161,7 +158,9 @@ class Encryption:
             self._link.execute([rt.add_address(*wanted), *(rt.delete_address(*each) for each in present - {wanted})])
             yield f"{len(present - {wanted})} wrong addresses" if wanted in present else "no address of this node"
 
-    def _repair_peers(self, present: Collection[Peer], wanted: Collection[Peer], index: int) -> list[tuple[str, str]]:
+    def _repair_peers(
+        self, present: Collection[WireGuardPeer], wanted: Collection[WireGuardPeer], index: int
+    ) -> list[tuple[str, str]]:
         missing = [peer for peer in wanted if peer not in present]
         stale = [peer for peer in present if peer not in wanted]
         self._generic.execute(wireguard.change_peers(self._family, _DEVICE, self._port, missing, stale))

@@ -20,8 +20,8 @@ from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket, Request
 from orch_network.protocol import Network
 
+#: The routing table that knows the other nodes, for answers alone: to a task a node's address is the node's own.
 MESH_TABLE = 101
-"""The routing table that knows the other nodes, for answers alone: to a task a node's address is the node's own."""
 
 
 def node_name(node: bytes, family: Family) -> bytes:

@@ -26,8 +26,8 @@ from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network, PublishedPort, Service
 
 _FIRST_TASK_INDEX = 1000
+#: How long the kernel may take to remove the links of a namespace that was let go.
 _FADING_S = 10.0
-"""How long the kernel may take to remove the links of a namespace that was let go."""
 
 
 class Router:
@@ -44,14 +44,14 @@ class Router:
         self.overlay = Overlay(network, self.families)
         self._name_node()
         self._fading: dict[int, float] = {}
+        #: Links to namespaces that wait for a task.
         self._spares: set[int] = set()
-        """Links to namespaces that wait for a task."""
         self._up: set[int] = set()
+        #: After a restart: the links of tasks by task id.
         self._found: dict[str, int] = {}
-        """After a restart: the links of tasks by task id."""
         self._next_index = _FIRST_TASK_INDEX
+        #: Addresses whose connections may still be tracked, though their tasks are no more.
         self._gone: set[bytes] = set()
-        """Addresses whose connections may still be tracked, though their tasks are no more."""
         self._link: NetlinkSocket
         self._nftables: Nftables
         self._routing: Routing

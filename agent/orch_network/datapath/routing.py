@@ -14,12 +14,12 @@ from orch_network.datapath.task_link import TaskLink
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NetlinkSocket
 
+#: The routing rule for answers to outside clients, and its table, which knows the uplink alone.
 _ANSWER_RULE, _ANSWER_TABLE = 100, 100
-"""The routing rule for answers to outside clients, and its table, which knows the uplink alone."""
+#: The routing rule for answers to clients that came through another node.
 _MESH_RULE = 101
-"""The routing rule for answers to clients that came through another node."""
+#: Repairs as (kind, what was wrong).
 Found = list[tuple[str, str]]
-"""Repairs as (kind, what was wrong)."""
 
 
 class Routing:
@@ -47,8 +47,8 @@ class Routing:
         self._overlay = overlay
         self._tasks = tasks
         self._blocked: frozenset[Subnet] = frozenset()
+        #: What the routes of a family looked like when they were those wanted; none after other ones were wanted.
         self._seen: dict[Family, int] = {}
-        """What the routes of a family looked like when they were those wanted; none after other ones were wanted."""
 
     def distrust(self) -> None:
         """Other routes may be wanted now than at the last look."""
@@ -124,9 +124,9 @@ class Routing:
         return [route for route in routes if family_of(route.destination) is side.family]
 
     def _repair_rules(self, family: Family) -> Found:
-        wanted = [rt.Rule(_ANSWER_RULE, _ANSWER_TABLE, mark=ANSWER_MARK)]
+        wanted = [rt.RoutingRule(_ANSWER_RULE, _ANSWER_TABLE, mark=ANSWER_MARK)]
         if self._overlay.wanted is not None:
-            wanted.append(rt.Rule(_MESH_RULE, MESH_TABLE, mark=MESH_ANSWER_MARK))
+            wanted.append(rt.RoutingRule(_MESH_RULE, MESH_TABLE, mark=MESH_ANSWER_MARK))
         priorities = {rt.read_rule_priority(body) for body in self._link.dump(rt.list_rules(family))}
         missing = [rule for rule in wanted if rule.priority not in priorities]
         self._link.execute([rt.add_rule(family, rule) for rule in missing])

@@ -38,25 +38,25 @@ from orch_network.kernel.nftables import (
     TYPE_MARK,
     Chain,
     ElementSet,
-    Rule,
+    NftRule,
 )
 
 R = x.REG
 R0, R1, R2 = R[:3]
 
+#: The packet mark, inside routers only, of answers to outside clients; a routing rule sends them to the uplink.
 ANSWER_MARK = 1
-"""The packet mark, inside routers only, of answers to outside clients; a routing rule sends them to the uplink."""
 
+#: The packet mark, inside routers only, of what answers a flow into the subnet: its client may be another node.
 MESH_ANSWER_MARK = 2
-"""The packet mark, inside routers only, of what answers a flow into the subnet: its client may be another node."""
 
 _RESOLVER, _DNS_PORT = parse_address(limits.DNS_ADDRESS, "resolver"), (53).to_bytes(2, "big")
 _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
 
+#: Maps of the node: to the router of the port's network, by port, and by address and port.
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
-"""Maps of the node: to the router of the port's network, by port, and by address and port."""
+#: Maps and set of a router, see above.
 ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_HAIRPIN = "backends", "published", "hairpin"
-"""Maps and set of a router, see above."""
 
 
 def _address_type(family: Family) -> int:
@@ -84,13 +84,13 @@ def _router_sets(family: Family) -> tuple[ElementSet, ...]:
 class Ruleset:
     """The wanted shape of table ``orch`` in one namespace: chains with their rules (None: not ours to fill), sets."""
 
-    chains: tuple[tuple[Chain, tuple[Rule, ...] | None], ...]
+    chains: tuple[tuple[Chain, tuple[NftRule, ...] | None], ...]
     sets: tuple[ElementSet, ...] = ()
 
 
-def _rule(*expressions: bytes) -> Rule:
+def _rule(*expressions: bytes) -> NftRule:
     encoded = b"".join(expressions)
-    return Rule(encoded, b"orch:" + short_digest(encoded, 8).encode())
+    return NftRule(encoded, b"orch:" + short_digest(encoded, 8).encode())
 
 
 def _nat(name: str, hook: int, priority: int) -> Chain:
@@ -184,8 +184,8 @@ def router_ruleset(
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
     # A node's own address names it to the router of the task, which cannot tell clients of two nodes apart otherwise.
-    mesh_answers: tuple[Rule, ...] = ()
-    mesh_sources: tuple[Rule, ...] = ()
+    mesh_answers: tuple[NftRule, ...] = ()
+    mesh_sources: tuple[NftRule, ...] = ()
     if underlay:
         mesh_answers = tuple(
             _rule(
@@ -208,7 +208,7 @@ def router_ruleset(
             ),
         )
     # Of IPv4 the kernel checks this itself (rp_filter).
-    honest_sources: tuple[Rule, ...] = ()
+    honest_sources: tuple[NftRule, ...] = ()
     if family is IPV6:
         from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
         honest_sources = (_rule(*from_tasks, x.has_no_way_back(R0), x.drop()),)
@@ -318,7 +318,7 @@ def _resolver_by(protocol: int) -> tuple[bytes, ...]:
     return x.equals(R0, _RESOLVER), x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))
 
 
-def _to_resolver(protocol: int, change: tuple[bytes, ...]) -> Rule:
+def _to_resolver(protocol: int, change: tuple[bytes, ...]) -> NftRule:
     port = x.destination_port(R0), x.equals(R0, _DNS_PORT)
     return _rule(x.destination_address(IPV4, R0), *_resolver_by(protocol), *port, *change)
 

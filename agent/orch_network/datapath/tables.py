@@ -8,12 +8,12 @@ from typing import Final
 
 from orch_network.datapath.rules import Ruleset
 from orch_network.errors import KernelError
-from orch_network.kernel.nftables import Batch, Nftables
+from orch_network.kernel.nftables import Nftables, NftBatch
 from orch_network.limits import TABLE
 
 _TRIES: Final = 5
+#: Elements in one batch: it has to fit into the socket's buffer, and a thousand services have 120,000.
 _REPAIRED_AT_ONCE: Final = 4096
-"""Elements in one batch: it has to fit into the socket's buffer, and a thousand services have 120,000."""
 
 
 def install(nftables: Nftables, ruleset: Ruleset) -> None:
@@ -64,7 +64,7 @@ def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
     return found
 
 
-def change_elements(batch: Batch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:
+def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:
     """Add to ``batch`` what turns ``before`` into ``after``; returns how many elements differ."""
     if before == after:
         return 0

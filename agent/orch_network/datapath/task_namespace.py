@@ -24,8 +24,8 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
 
 FIRST_LINK: Final = "eth0"
+#: Link numbers inside a task: chosen by us, clear of the tunnel links that some kernels make in every namespace.
 _FIRST_INDEX = 100
-"""Link numbers inside a task: chosen by us, clear of the tunnel links that some kernels make in every namespace."""
 _LOOPBACK_INDEX = 1
 _IPV6_SETTINGS = (("addr_gen_mode", "1"), ("accept_ra", "0"), ("disable_ipv6", "0"))
 _RULE_MAIN, _FIRST_RULE, _FIRST_TABLE = 100, 101, 101
@@ -71,8 +71,8 @@ class FreshNamespace:
     link: NetlinkSocket
     sockets: ResolverSockets
     router: Router | None = None
+    #: The number of the link in that router.
     spare: int = 0
-    """The number of the link in that router."""
 
     def close(self) -> None:
         """Release the namespace and the sockets."""
@@ -130,8 +130,8 @@ class NamespacePool:
     def __init__(self, namespaces: netns.Namespaces) -> None:
         self._namespaces = namespaces
         self._plain: deque[FreshNamespace] = deque()
+        #: By network id, the one that was wanted last at the end.
         self._linked: dict[str, tuple[Router, deque[FreshNamespace]]] = {}
-        """By network id, the one that was wanted last at the end."""
 
     def expect(self, router: Router) -> None:
         """Tasks of this network are likely to come."""
@@ -184,7 +184,7 @@ def _close_all(ready: deque[FreshNamespace]) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TaskAddress:
     """An address of a task, the subnet that it is in, and whether the family's default route is here.
 
     With ``wire_gateway`` the interface stands on a wire, among its neighbours: that is the way out, b"" for none.
@@ -220,7 +220,7 @@ class InterfacePlan:
     """One interface of a task, with a place in each family of its network."""
 
     position: int
-    places: tuple[Place, ...]
+    places: tuple[TaskAddress, ...]
 
     @property
     def name(self) -> str:
@@ -293,11 +293,11 @@ def families(plan: Sequence[InterfacePlan]) -> list[Family]:
     return [family for family in (IPV4, IPV6) if any(place.family is family for each in plan for place in each.places)]
 
 
-def _wanted_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.Rule]:
+def _wanted_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.RoutingRule]:
     if len(plan) < 2:
         return []
-    return [rt.Rule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)] + [
-        rt.Rule(_FIRST_RULE + each.position, _FIRST_TABLE + each.position, place.address)
+    return [rt.RoutingRule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)] + [
+        rt.RoutingRule(_FIRST_RULE + each.position, _FIRST_TABLE + each.position, place.address)
         for each in plan
         for place in each.places
         if place.family is family and not place.is_default

@@ -10,8 +10,8 @@ from orch_network.dns.message import Query
 from orch_network.dns.zone import Zone
 
 _MOST_ANSWERS = 256
+#: The longest name, and EDNS.
 _MOST_QUERY_BYTES = 300
-"""The longest name, and EDNS."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,8 @@ TYPE_A, TYPE_PTR, TYPE_AAAA, TYPE_SRV, TYPE_OPT, TYPE_ANY = 1, 12, 28, 33, 41, 2
 CLASS_IN, CLASS_ANY = 1, 255
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
 MIN_UDP_BYTES = 512
+#: What we announce to accept: fits every path without fragments.
 OUR_UDP_BYTES = 1232
-"""What we announce to accept: fits every path without fragments."""
 _MAX_UDP_BYTES = 65_507
 _MAX_MESSAGE_BYTES = 65_535
 _FLAG_QR, _FLAG_AA, _FLAG_TC, _FLAG_RD, _FLAG_RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
@@ -30,27 +30,24 @@ class MalformedMessage(Exception):  # noqa: N818 - a reading's outcome, not a fa
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A question.
+    """A question."""
 
-    Attributes:
-        id: of the message.
-        name: in lower case, without the last dot.
-        kind: QTYPE.
-        question: the question section as it came, so that the answer repeats its spelling.
-        recursion_desired: the RD bit.
-        opcode: 0 for a standard query.
-        udp_limit_bytes: how large an answer by UDP may be.
-        edns_version: None without EDNS.
-    """
-
+    #: Of the message.
     id: int
+    #: In lower case, without the last dot.
     name: str
+    #: QTYPE.
     kind: int
     klass: int
+    #: The question section as it came, so that the answer repeats its spelling.
     question: bytes
+    #: The RD bit.
     recursion_desired: bool
+    #: 0 for a standard query.
     opcode: int
+    #: How large an answer by UDP may be.
     udp_limit_bytes: int
+    #: None without EDNS.
     edns_version: int | None
 
 
@@ -140,8 +137,8 @@ class Records:
     kind: int
     data: Sequence[bytes]
     ttl_s: int
+    #: Whole records (``encode_record``) that spare the client a question, as far as there is room.
     additional: Sequence[bytes] = ()
-    """Whole records (``encode_record``) that spare the client a question, as far as there is room."""
 
 
 def build_answer(query: Query, rcode: int, records: Records | None = None, *, limit_bytes: int | None = None) -> bytes:

@@ -15,24 +15,24 @@ from orch_network.datapath.task_namespace import ResolverSockets
 from orch_network.dns import message, zone
 from orch_network.dns.cache import KeptAnswers
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
-from orch_network.dns.upstream import Servers, Upstream
+from orch_network.dns.upstream import Upstream, UpstreamServers
 from orch_network.loop import Loop, Timer
 
+#: Queries of one task in a row, before others have their turn.
 _UDP_BURST = 32
-"""Queries of one task in a row, before others have their turn."""
 _QUERY_BYTES = 65_535
+#: Queries that a client may send ahead on one connection.
 _TCP_BUFFERED_BYTES = 8 * 1024
-"""Queries that a client may send ahead on one connection."""
 
 
 @dataclass(slots=True)
-class View:
+class DnsView:
     """What a task sees: its networks' zones in order, and whom it may ask else: its own servers, those of the node."""
 
     task_id: str
     zones: Sequence[zone.Zone]
     may_forward: bool
-    own_servers: Servers | None = None
+    own_servers: UpstreamServers | None = None
     stack_id: str = ""
     kept: KeptAnswers = field(init=False)
 
@@ -42,7 +42,7 @@ class View:
 
 @dataclass(slots=True, eq=False)
 class _Served:
-    view: View
+    view: DnsView
     sockets: ResolverSockets
     connections: set[_TcpConnection] = field(default_factory=set)
 
@@ -60,7 +60,7 @@ class Resolver:
         self._view = memoryview(self._buffer)
         self.tcp_connections = 0
 
-    def serve(self, view: View, sockets: ResolverSockets) -> None:
+    def serve(self, view: DnsView, sockets: ResolverSockets) -> None:
         """Answer a task; the sockets are ours from here on."""
         served = _Served(view, sockets)
         self._served[view.task_id] = served
@@ -126,7 +126,7 @@ class Resolver:
         _TcpConnection(self, self._loop, served, client)
 
     # ---- both ------------------------------------------------------------------------------------------------------
-    def answer(self, view: View, data: bytes, send: Callable[[bytes], None], *, by_tcp: bool) -> None:
+    def answer(self, view: DnsView, data: bytes, send: Callable[[bytes], None], *, by_tcp: bool) -> None:
         """Answer one query; ``send`` is called at most once, now or later."""
         try:
             query = message.parse_query(data)
@@ -157,7 +157,7 @@ class Resolver:
             self._counters.dns("not_forwarded")
             send(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit))
 
-    def _answer_locally(self, view: View, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
+    def _answer_locally(self, view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
         """The answer, its outcome, and how many of its records take turns (0: an answer that is not kept).
 
         None if the question is not about our names.
@@ -186,7 +186,7 @@ class Resolver:
         return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", len(found)
 
     @staticmethod
-    def _answer_servers(view: View, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
+    def _answer_servers(view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
         """For ``_PORT._PROTOCOL.SERVICE``: a port without a name, or a service without tasks, does not exist."""
         found = zone.servers(view.zones, query.name, view.stack_id)
         if found is None:

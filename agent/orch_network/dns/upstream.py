@@ -21,8 +21,8 @@ from orch_network.dns.message import Query
 from orch_network.errors import InvalidRequest, KernelError
 from orch_network.loop import READ, WRITE, Loop, Timer
 
+#: Called once with the response (under the client's id) or None, and the outcome for the counter.
 Reply = Callable[[bytes | None, str], None]
-"""Called once with the response (under the client's id) or None, and the outcome for the counter."""
 _REREAD_EVERY_S = 5.0
 _DNS_PORT = 53
 
@@ -42,7 +42,7 @@ def parse_resolv_conf(text: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Servers:
+class UpstreamServers:
     """Whom to ask, and how a socket is made that reaches them."""
 
     addresses: tuple[str, ...]
@@ -57,7 +57,7 @@ class Upstream:
         self._path = resolv_conf
         self._port = port
         self._stamp: tuple[int, int] | None = None
-        self._servers = Servers(())
+        self._servers = UpstreamServers(())
         self._in_flight: dict[str, int] = {}
         self._total = 0
         self._look()
@@ -68,10 +68,10 @@ class Upstream:
             stamp = (status.st_mtime_ns, status.st_ino)
             if stamp != self._stamp:
                 with open(self._path, encoding="utf-8", errors="replace") as file:
-                    self._servers = Servers(parse_resolv_conf(file.read(1 << 16)))
+                    self._servers = UpstreamServers(parse_resolv_conf(file.read(1 << 16)))
                 self._stamp = stamp
         except OSError:
-            self._servers, self._stamp = Servers(()), None
+            self._servers, self._stamp = UpstreamServers(()), None
         self._loop.after(_REREAD_EVERY_S, self._look)
 
     @property
@@ -85,7 +85,7 @@ class Upstream:
         return self._total
 
     def ask(
-        self, task_id: str, query: Query, data: bytes, reply: Reply, *, by_tcp: bool, own: Servers | None = None
+        self, task_id: str, query: Query, data: bytes, reply: Reply, *, by_tcp: bool, own: UpstreamServers | None = None
     ) -> None:
         """Forward a query to a task's own servers, else to the node's.
 
@@ -125,7 +125,7 @@ class _Exchange:
     """One query on its way through the servers."""
 
     def __init__(
-        self, loop: Loop, servers: Servers, port: int, query: Query, *, data: bytes, reply: Reply, by_tcp: bool
+        self, loop: Loop, servers: UpstreamServers, port: int, query: Query, *, data: bytes, reply: Reply, by_tcp: bool
     ) -> None:
         self._loop = loop
         self._servers = list(servers.addresses)

@@ -28,7 +28,7 @@ class Addresses(NamedTuple):
     ipv6: tuple[bytes, ...]
 
 
-class Server(NamedTuple):
+class SrvTarget(NamedTuple):
     """A task that serves a port (RFC 2782)."""
 
     port: int
@@ -61,12 +61,12 @@ class Zone:
         self._names: dict[str, dict[str, Addresses]] = {}
         self._owned: dict[str, tuple[tuple[str, ...], tuple[bytes, ...], tuple[str, ...]]] = {}
         self._reverse: dict[bytes, dict[str, str]] = {}
+        #: By their names and aliases, then by id.
         self._services: dict[str, dict[str, Service]] = {}
-        """By their names and aliases, then by id."""
+        #: By service id.
         self._stack_ids: dict[str, str] = {}
-        """By service id."""
+        #: Another one after each change.
         self.version = 0
-        """Another one after each change."""
 
     def put(self, service: Service) -> None:
         """Add or replace the names of a service."""
@@ -122,14 +122,14 @@ class Zone:
             return None
         return found[0] if len(found) == 1 else _all_of(found)
 
-    def servers(self, name: str, stack_id: str = "") -> tuple[Server, ...] | None:
+    def servers(self, name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
         """Returns who serves ``_PORT._PROTOCOL.SERVICE``, or None. ``stack_id`` limits the search to one stack."""
         port, protocol, title = (*name.split(".", 2), "", "")[:3]
         services = self._find(self._services, title, stack_id)
         if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
-            Server(
+            SrvTarget(
                 number, f"{_task_name(each, service)}{self._suffix}", _parsed(each.address, each.address6, "endpoint")
             )
             for service in services
@@ -216,7 +216,7 @@ def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | 
     return found
 
 
-def servers(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[Server, ...] | None:
+def servers(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
     """What a task that is in ``zones`` sees of a service's port; None if none of them knows the service."""
     scope = _scope(zones, name.split(".", 2)[-1], stack_id)
     found = [each for zone in zones if (each := zone.servers(name, scope)) is not None]

@@ -17,7 +17,7 @@ from orch_network.datapath.digest import short_digest
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import NODE_PUBLISHED, NODE_PUBLISHED_AT, Ruleset, node_ruleset, port_words
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
-from orch_network.errors import KernelError, LimitExceeded
+from orch_network.errors import KernelError, NetworkLimitExceeded
 from orch_network.host.port_reservations import PortClaims
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
@@ -45,7 +45,7 @@ def free_uplink(used: Collection[int]) -> Uplink:
     for index in range(limits.MAX_NETWORKS):
         if index not in used:
             return Uplink(index)
-    raise LimitExceeded(f"a node has at most {limits.MAX_NETWORKS} networks; remove one that is not used")
+    raise NetworkLimitExceeded(f"a node has at most {limits.MAX_NETWORKS} networks; remove one that is not used")
 
 
 class NodeTable:

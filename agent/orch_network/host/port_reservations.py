@@ -17,12 +17,12 @@ from collections.abc import Collection, Iterable
 
 from orch_network.addresses import IPV4, IPV6, Family, format_address
 
+#: (host_ip, protocol, number), as ``PublishedPort.key``.
 PortKey = tuple[str, str, int]
-"""(host_ip, protocol, number), as ``PublishedPort.key``."""
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING = "0A"
+#: The proxy listens at ports that we have published.
 _OURS = b"orch_network.proxy.main"
-"""The proxy listens at ports that we have published."""
 
 
 class PortClaims:
@@ -30,8 +30,8 @@ class PortClaims:
 
     def __init__(self) -> None:
         self._held: dict[PortKey, list[socket.socket]] = {}
+        #: Ports that programs of the node have, with what is known of the program.
         self.refused: dict[PortKey, str] = {}
-        """Ports that programs of the node have, with what is known of the program."""
 
     def take(self, key: PortKey, families: Collection[Family]) -> bool:
         """Hold a port, if it is not held; False while a program of the node has it."""

@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_network import limits
 from orch_network.datapath.router import Router
-from orch_network.errors import Conflict, LimitExceeded
+from orch_network.errors import Conflict, NetworkLimitExceeded
 from orch_network.host.node import NodeSide
 from orch_network.host.ports import check_port, describe, port_file, ports_of_network
 from orch_network.protocol import PublishedPort, read_port
@@ -112,7 +112,7 @@ class Publishing:
         if present == port:
             return
         if present is None and len(self.ports) >= limits.MAX_PORTS:
-            raise LimitExceeded(f"this node publishes {limits.MAX_PORTS} ports, the limit: remove some first")
+            raise NetworkLimitExceeded(f"this node publishes {limits.MAX_PORTS} ports, the limit: remove some first")
         check_port(port, [other for key, other in self.ports.items() if key != port.key], self._router(port.network_id))
         self._store.save(_KIND, port_file(port), port)
         self.ports[port.key] = port

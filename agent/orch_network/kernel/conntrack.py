@@ -58,13 +58,10 @@ class Direction:
 
 @dataclass(slots=True)
 class Forgotten:
-    """What ``forget_flows`` has deleted: how many entries, and the flows of ``gone`` addresses among them.
-
-    Attributes:
-        spared: how many entries it has left for the sake of an answer on its way.
-    """
+    """What ``forget_flows`` has deleted: how many entries, and the flows of ``gone`` addresses among them."""
 
     count: int = 0
+    #: How many entries it has left for the sake of an answer on its way.
     spared: int = 0
     directions: list[Direction] = field(default_factory=list)
 

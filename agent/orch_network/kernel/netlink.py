@@ -42,10 +42,10 @@ _NESTED = 0x8000
 _TYPE_MASK = 0x3FFF
 
 _BUFFER_BYTES = 4 << 20
+#: One for all sockets of this single-threaded process; the kernel fills at most 32 KiB per dump datagram.
 _receive_buffer = bytearray(64 << 10)
-"""One for all sockets of this single-threaded process; the kernel fills at most 32 KiB per dump datagram."""
+#: An acknowledgement occupies about 800 bytes of receive buffer: this keeps far below its size.
 _REQUESTS_PER_SEND = 128
-"""An acknowledgement occupies about 800 bytes of receive buffer: this keeps far below its size."""
 _DUMP_TRIES = 5
 _PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
 
@@ -83,20 +83,17 @@ def iterate_attributes(payload: bytes, offset: int = 0) -> Iterator[tuple[int, b
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One message to the kernel.
+    """One message to the kernel."""
 
-    Attributes:
-        what: the request in words, for the error.
-        kind: nlmsg_type.
-        flags: nlmsg_flags without REQUEST and ACK.
-        body: family header and attributes.
-        tolerated: errnos that count as done (EEXIST of an idempotent add, ESRCH of a removal).
-    """
-
+    #: The request in words, for the error.
     what: str
+    #: nlmsg_type.
     kind: int
+    #: nlmsg_flags without REQUEST and ACK.
     flags: int
+    #: Family header and attributes.
     body: bytes
+    #: Errnos that count as done (EEXIST of an idempotent add, ESRCH of a removal).
     tolerated: frozenset[int] = field(default=frozenset())
 
 

@@ -57,11 +57,11 @@ HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT, HOOK_POSTROUTING = range
 PRIORITY_RAW, PRIORITY_MANGLE, PRIORITY_DSTNAT, PRIORITY_FILTER, PRIORITY_SRCNAT = -300, -150, -100, 0, 100
 _SET_IS_MAP = 8
 _ATTRIBUTE_HEADER = 4
+#: Keeps each list attribute far below the 65,535 bytes that its length field can say.
 _ELEMENTS_PER_MESSAGE = 512
-"""Keeps each list attribute far below the 65,535 bytes that its length field can say."""
 
+#: The numbers that the nft program gives to data types; the kernel only stores them for it.
 TYPE_IPV4_ADDR, TYPE_IPV6_ADDR, TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK = 7, 8, 12, 13, 19
-"""The numbers that the nft program gives to data types; the kernel only stores them for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class ElementSet:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class NftRule:
     """A rule: its expressions and a tag that the kernel keeps with it, by which we know it again."""
 
     expressions: bytes
@@ -111,7 +111,7 @@ def _body(family: int, *attributes: bytes) -> bytes:
     return struct.pack(">BBH", family, 0, 0) + b"".join(attributes)
 
 
-class Batch:
+class NftBatch:
     """Changes that the kernel makes all together or not at all."""
 
     def __init__(self, what: str, family: Family = IPV4) -> None:
@@ -146,7 +146,7 @@ class Batch:
         """Remove all rules of a chain, which must exist."""
         self._add(_DELRULE, 0, _body(self._family, text(1, table), text(2, chain)))
 
-    def add_rule(self, table: str, chain: str, rule: Rule) -> None:
+    def add_rule(self, table: str, chain: str, rule: NftRule) -> None:
         """Append a rule."""
         parts = (text(1, table), text(2, chain), nested(4, rule.expressions), attribute(7, rule.tag))
         self._add(_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, _body(self._family, *parts))
@@ -237,15 +237,15 @@ class Nftables:
         (body,) = self.netlink.ask(Request("read the generation of nftables", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
         return int.from_bytes(parse_attributes(body, 4)[1], "big")
 
-    def batch(self, what: str) -> Batch:
+    def batch(self, what: str) -> NftBatch:
         """An empty batch for tables of this family."""
-        return Batch(what, self.family)
+        return NftBatch(what, self.family)
 
     def close(self) -> None:
         """Release the socket."""
         self.netlink.close()
 
-    def commit(self, batch: Batch) -> None:
+    def commit(self, batch: NftBatch) -> None:
         """Carry out a batch.
 
         The last request asks for an acknowledgement (kernels before 6.10 give none for the end of a batch);
@@ -264,7 +264,7 @@ class Nftables:
         if generation.expected is not None:
             generation.expected += 1
 
-    def _commit(self, batch: Batch) -> None:
+    def _commit(self, batch: NftBatch) -> None:
         netlink, what = self.netlink, batch.what
         netlink.drain()
         framed = [

@@ -12,8 +12,8 @@ from orch_network.addresses import IPV4, Family
 from orch_network.kernel.netlink import attribute, nested, text
 
 REG_VERDICT = 0
+#: The sixteen 32-bit registers.
 REG = tuple(range(8, 24))
-"""The sixteen 32-bit registers."""
 
 NF_DROP, NF_ACCEPT = 0, 1
 _NFT_JUMP = -3

@@ -36,16 +36,16 @@ IFLA_NUM_TX_QUEUES, IFLA_NUM_RX_QUEUES = 31, 32
 IFLA_INFO_KIND, IFLA_INFO_DATA = 1, 2
 VETH_INFO_PEER = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
+#: No search for a duplicate of an IPv6 address, which would keep it from use for a second: orch gives each out once.
 IFA_F_NODAD = 0x02
-"""No search for a duplicate of an IPv6 address, which would keep it from use for a second: orch gives each out once."""
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 7, 15
 RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 RTN_UNICAST, RTN_LOCAL, RTN_UNREACHABLE = 1, 2, 7
 RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 0, 253
 RTNH_F_ONLINK = 4
 RTM_F_CLONED = 0x200
+#: Our mark on routes (a number that linux/rtnetlink.h leaves free), so that reconciliation touches no one else's.
 RTPROT_ORCH = 111
-"""Our mark on routes (a number that linux/rtnetlink.h leaves free), so that reconciliation touches no one else's."""
 NDA_DST, NDA_LLADDR = 1, 2
 NUD_PERMANENT = 0x80
 FRA_SRC, FRA_PRIORITY, FRA_FWMARK, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE = 2, 6, 10, 14, 15
@@ -226,7 +226,7 @@ def delete_neighbour(neighbour: Neighbour) -> Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class RoutingRule:
     """A routing rule: look into ``table`` (if from ``source``, if marked); ``only_specific``: not its default route."""
 
     priority: int
@@ -236,7 +236,7 @@ class Rule:
     only_specific: bool = False
 
 
-def add_rule(family: Family, rule: Rule) -> Request:
+def add_rule(family: Family, rule: RoutingRule) -> Request:
     """Add a routing rule; one that is there is fine."""
     body = _ROUTE.pack(family.number, 0, family.bits if rule.source else 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0)
     body += attribute(FRA_PRIORITY, _U32.pack(rule.priority)) + attribute(FRA_TABLE, _U32.pack(rule.table))

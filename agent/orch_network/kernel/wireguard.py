@@ -44,7 +44,7 @@ _U32, _U16 = struct.Struct("=I"), struct.Struct("=H")
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class WireGuardPeer:
     """Another node: what it takes, and takes from, at ``address`` is encrypted with ``key``, its public one."""
 
     address: bytes
@@ -57,8 +57,8 @@ class Device:
 
     key: bytes
     port: int
-    peers: frozenset[Peer]
-    silent: frozenset[Peer]
+    peers: frozenset[WireGuardPeer]
+    silent: frozenset[WireGuardPeer]
 
 
 def overhead_bytes(underlay: Family) -> int:
@@ -103,7 +103,7 @@ def set_port(family: int, name: str, port: int) -> Request:
 
 
 def change_peers(
-    family: int, name: str, port: int, added: Collection[Peer], removed: Collection[Peer]
+    family: int, name: str, port: int, added: Collection[WireGuardPeer], removed: Collection[WireGuardPeer]
 ) -> list[Request]:
     """Add and remove peers, which listen at ``port``; one request each, as a message is limited."""
     gone = [
@@ -119,7 +119,7 @@ def _set(family: int, name: str, what: str, *attributes: bytes) -> Request:
     return Request(what, family, 0, _GENERIC_HEADER.pack(_SET_DEVICE, 1) + text(_IFNAME, name) + b"".join(attributes))
 
 
-def _peer(peer: Peer, port: int) -> bytes:
+def _peer(peer: WireGuardPeer, port: int) -> bytes:
     family = family_of(peer.address)
     packed_port = port.to_bytes(2, "big")
     if family is IPV4:
@@ -156,5 +156,5 @@ def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
                 silent.add(fields[_PEER_KEY])
             for _, allowed in iterate_attributes(fields.get(_PEER_ALLOWED, b"")):
                 addresses[fields[_PEER_KEY]] = parse_attributes(allowed).get(_ALLOWED_ADDRESS, b"")
-    peers = frozenset(Peer(address, each) for each, address in addresses.items())
+    peers = frozenset(WireGuardPeer(address, each) for each, address in addresses.items())
     return Device(key, port, peers, frozenset(peer for peer in peers if peer.key in silent))

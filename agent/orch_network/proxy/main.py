@@ -30,13 +30,13 @@ from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.loop import Loop
 from orch_network.proxy.desired import FILE_NAME, ProxiedPort, read_ports
 from orch_network.proxy.header import header
-from orch_network.proxy.relay import Connection, Pipes
+from orch_network.proxy.relay import Pipes, ProxiedConnection
 from orch_network.version import PROXY_VERSION_FILE, installed_version
 
+#: At a time; more wait in the listening sockets' queues.
 MAX_CONNECTIONS: Final = 16_384
-"""At a time; more wait in the listening sockets' queues."""
+#: Two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6
-"""Two sockets, and two pipes when both receivers are slow."""
 _FDS_OF_OURS: Final = 256
 _ACCEPTS: Final = 64
 _BACKLOG: Final = 4096
@@ -60,7 +60,7 @@ class Proxy:
         self._loop = loop
         self._pipes = Pipes()
         self._listeners: dict[str, Listener] = {}
-        self._connections: set[Connection] = set()
+        self._connections: set[ProxiedConnection] = set()
         self._failing: set[str] = set()
         self._retries = False
         self._is_draining = False
@@ -171,7 +171,7 @@ class Proxy:
             port = listener.port
             opening = header(port.version, address[:2], client.getsockname()[:2])
             server = (port.router, port.published)
-            connection = Connection(
+            connection = ProxiedConnection(
                 client, server, opening, loop=self._loop, pipes=self._pipes, on_end=self._connection_ended
             )
             self._connections.add(connection)
@@ -183,7 +183,7 @@ class Proxy:
             self._loop.forget(listener.socket.fileno())
         write_event(WARNING, "proxy.full", connections=len(self._connections))
 
-    def _connection_ended(self, connection: Connection) -> None:
+    def _connection_ended(self, connection: ProxiedConnection) -> None:
         self._connections.discard(connection)
         if self._is_full:
             self._is_full = False

@@ -17,15 +17,15 @@ from typing import Final
 
 from orch_network.loop import Loop
 
+#: Room of a pipe: what is moved by one call. A page of it is used per packet, however small.
 PIPE_BYTES: Final = 1 << 20
-"""Room of a pipe: what is moved by one call. A page of it is used per packet, however small."""
 SPARE_PIPES: Final = 64
+#: Moves of one flow in a row, before others have their turn.
 ROUNDS: Final = 8
-"""Moves of one flow in a row, before others have their turn."""
+#: Each is balanced anew: one task that has died must not cost a connection.
 CONNECT_ATTEMPTS: Final = 4
-"""Each is balanced anew: one task that has died must not cost a connection."""
+#: 15 s until an address that says nothing is given up.
 SYN_RETRIES: Final = 3
-"""15 s until an address that says nothing is given up."""
 _F_SETPIPE_SZ: Final = 1031
 _FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 _ALL_EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
@@ -130,7 +130,7 @@ class Flow:
             self._pipe = None
 
 
-class Connection:
+class ProxiedConnection:
     """A client, and the server that it is passed on to.
 
     Args:
@@ -150,7 +150,7 @@ class Connection:
         *,
         loop: Loop,
         pipes: Pipes,
-        on_end: Callable[[Connection], None],
+        on_end: Callable[[ProxiedConnection], None],
     ) -> None:
         self._client = client
         self._address = address

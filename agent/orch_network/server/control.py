@@ -28,8 +28,8 @@ class Answer:
     afterwards: Callable[[], None] | None = None
 
 
+#: Gets the request without ``seq`` and ``op``; must refuse keys that it does not know.
 Operation = Callable[[dict[str, Any]], Answer]
-"""Gets the request without ``seq`` and ``op``; must refuse keys that it does not know."""
 
 
 def bind_control_socket(path: str) -> socket.socket:

@@ -20,7 +20,7 @@ from orch_network import limits
 from orch_network.addresses import IPV6, family_of, parse_address
 from orch_network.counters import Counters
 from orch_network.datapath.address_family import Uplink
-from orch_network.datapath.direct_network import Segment, Surroundings, Wires
+from orch_network.datapath.direct_network import DirectNetworkContext, Segment, Wires
 from orch_network.datapath.encryption import Encryption
 from orch_network.datapath.mtu import repair_mtus_at
 from orch_network.datapath.router import Router
@@ -29,18 +29,18 @@ from orch_network.datapath.task_namespace import (
     FreshNamespace,
     InterfacePlan,
     NamespacePool,
-    Place,
     ResolverSockets,
+    TaskAddress,
     configure_requests,
     enable_ipv6,
     families,
     make_namespace,
     update_routes,
 )
-from orch_network.dns.resolver import Resolver, View
-from orch_network.dns.upstream import Servers
+from orch_network.dns.resolver import DnsView, Resolver
+from orch_network.dns.upstream import UpstreamServers
 from orch_network.dns.zone import Zone
-from orch_network.errors import Conflict, InvalidRequest, KernelError, LimitExceeded, NotFound
+from orch_network.errors import Conflict, InvalidRequest, KernelError, NetworkLimitExceeded, UnknownObject
 from orch_network.host.node import NodeSide, free_uplink, uplink_name
 from orch_network.host.publishing import Publishing
 from orch_network.keeper_store import KeeperStore
@@ -55,14 +55,14 @@ from orch_network.store import WantedStore
 
 _REFILL_AFTER_S = 0.05
 _FORGET_AFTER_S = 0.1
+#: How long the answer to a datagram that was sent to a removed backend is waited for, and how often is looked.
 _ANSWER_S, _LOOK_S = 0.1, 0.005
-"""How long the answer to a datagram that was sent to a removed backend is waited for, and how often is looked."""
 
 KIND_NETWORK, KIND_TASK = "network", "task"
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class NetworkPaths:
     """Where things are under ROOT."""
 
     root: str
@@ -91,13 +91,13 @@ class Places:
         return f"{self.namespaces}/task-{task_id}"
 
 
-class Engine:
+class NetworkController:
     """Wanted state in, kernel state out."""
 
     def __init__(
         self,
         *,
-        places: Places,
+        places: NetworkPaths,
         loop: Loop,
         store: WantedStore,
         keeper: KeeperStore,
@@ -196,7 +196,7 @@ class Engine:
         """A router, not yet opened."""
         path, link_name = self.places.router(network.id), uplink_name(self.places.root, network.id)
         if network.wire is not None:
-            around = Surroundings(self.wires, self.namespaces, self.places.task)
+            around = DirectNetworkContext(self.wires, self.namespaces, self.places.task)
             return Segment(network, uplink, path, link_name, around)
         return Router(network, uplink, path, link_name)
 
@@ -253,7 +253,7 @@ class Engine:
         """The router of a wanted network."""
         router = self.routers.get(network_id)
         if router is None:
-            raise NotFound(f"network {network_id} is not on this node: send network_set first")
+            raise UnknownObject(f"network {network_id} is not on this node: send network_set first")
         return router
 
     # ---- tasks -----------------------------------------------------------------------------------------------------
@@ -321,7 +321,7 @@ class Engine:
 
     def _check_task(self, task: Task) -> None:
         if len(self.tasks) >= limits.MAX_TASKS:
-            raise LimitExceeded(f"this node has {limits.MAX_TASKS} attached tasks, the limit: detach some first")
+            raise NetworkLimitExceeded(f"this node has {limits.MAX_TASKS} attached tasks, the limit: detach some first")
         for each in task.networks:
             router = self.router(each.network_id)
             for text in filter(None, (each.address, each.address6)):
@@ -365,7 +365,7 @@ class Engine:
             InterfacePlan(
                 position,
                 tuple(
-                    Place(
+                    TaskAddress(
                         parse_address(text, "address"),
                         side.subnet,
                         is_default=defaults[side.family] is router,
@@ -385,8 +385,8 @@ class Engine:
         zones = [self.zones[each.network_id] for each in ordered]
         may_forward = any(not self.routers[each.network_id].network.internal for each in ordered)
         path = self.places.task(task.task_id)
-        own = Servers(task.resolvers, partial(self.namespaces.open_socket, path)) if task.resolvers else None
-        self.resolver.serve(View(task.task_id, zones, may_forward, own, task.stack_id), sockets)
+        own = UpstreamServers(task.resolvers, partial(self.namespaces.open_socket, path)) if task.resolvers else None
+        self.resolver.serve(DnsView(task.task_id, zones, may_forward, own, task.stack_id), sockets)
         self.loop.soon(lambda: self._hand_over(task.task_id))
 
     def _hand_over(self, task_id: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from orch_network import limits, protocol
 from orch_network.addresses import parse_address
 from orch_network.fields import Fields
-from orch_network.kernel.wireguard import Peer
+from orch_network.kernel.wireguard import WireGuardPeer
 from orch_network.protocol import (
     read_network,
     read_node_key,
@@ -19,7 +19,7 @@ from orch_network.protocol import (
     read_task,
 )
 from orch_network.server.control import Answer, Operation
-from orch_network.server.engine import Engine
+from orch_network.server.engine import NetworkController
 from orch_network.server.reconcile import reconcile
 from orch_network.server.status import stats, status
 from orch_network.version import installed_version
@@ -27,14 +27,14 @@ from orch_network.version import installed_version
 _DONE = Answer({})
 
 
-def make_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
+def make_operations(engine: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
     """All operations by name. ``shutdown(remove)`` ends the process after its answer."""
     version = Answer(dict(installed_version()))  # read now: the files may be replaced while this process runs
     operations = _network_operations(engine) | _service_operations(engine) | _port_operations(engine)
     return operations | _node_operations(engine, shutdown) | {protocol.OP_VERSION: lambda _message: version}
 
 
-def _network_operations(engine: Engine) -> dict[str, Operation]:
+def _network_operations(engine: NetworkController) -> dict[str, Operation]:
     def network_set(message: dict[str, Any]) -> Answer:
         fields = Fields(message, "network_set")
         network = fields.value("network", read_network)
@@ -75,7 +75,7 @@ def _network_operations(engine: Engine) -> dict[str, Operation]:
     }
 
 
-def _service_operations(engine: Engine) -> dict[str, Operation]:
+def _service_operations(engine: NetworkController) -> dict[str, Operation]:
     def services_set(message: dict[str, Any]) -> Answer:
         fields = Fields(message, "services_set")
         network_id = fields.identifier("network_id")
@@ -119,7 +119,7 @@ def _service_operations(engine: Engine) -> dict[str, Operation]:
     }
 
 
-def _port_operations(engine: Engine) -> dict[str, Operation]:
+def _port_operations(engine: NetworkController) -> dict[str, Operation]:
     def ports_set(message: dict[str, Any]) -> Answer:
         fields = Fields(message, "ports_set")
         ports = fields.objects("ports", limits.MAX_PORTS, read_port)
@@ -161,7 +161,7 @@ def _read_id(value: object, where: str) -> str:
     return Fields({"id": value}, where).identifier("id")
 
 
-def _node_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
+def _node_operations(engine: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
     def get_status(message: dict[str, Any]) -> Answer:
         Fields(message, "status").done()
         return Answer(status(engine))
@@ -199,7 +199,9 @@ def _node_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[s
         fields = Fields(message, "encryption_keys_set")
         keys = fields.objects("keys", limits.MAX_PEERS, read_node_key)
         fields.done()
-        engine.encryption.set_peers(Peer(parse_address(each.node, "node"), bytes.fromhex(each.key)) for each in keys)
+        engine.encryption.set_peers(
+            WireGuardPeer(parse_address(each.node, "node"), bytes.fromhex(each.key)) for each in keys
+        )
         return _DONE
 
     return {
@@ -214,7 +216,7 @@ def _node_operations(engine: Engine, shutdown: Callable[[bool], None]) -> dict[s
     }
 
 
-def _try_port(engine: Engine, key: tuple[str, str, int]) -> str | None:
+def _try_port(engine: NetworkController, key: tuple[str, str, int]) -> str | None:
     """The program of the node that has a port, "" for none; None when the node does not have the address."""
     try:
         return engine.node.claims.try_out(key)

@@ -37,12 +37,12 @@ from orch_network.kernel.netlink import NetlinkSocket
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network, Task, read_network, read_task
 from orch_network.server import engine as wanted
-from orch_network.server.engine import Engine, adopt_sockets
+from orch_network.server.engine import NetworkController, adopt_sockets
 
+#: Repairs as (kind, detail).
 Found = list[tuple[str, str]]
-"""Repairs as (kind, detail)."""
+#: A part of a pass; what it looks after may be gone by the time it runs.
 Step = Callable[[], Found]
-"""A part of a pass; what it looks after may be gone by the time it runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Repair:
     detail: str
 
 
-def restore(engine: Engine, kept: dict[str, int]) -> None:
+def restore(engine: NetworkController, kept: dict[str, int]) -> None:
     """After a start: read what is wanted from disk, take over namespaces and sockets. ``reconcile`` does the rest."""
     made = _restore_networks(engine)
     if engine.encryption.open():
@@ -74,7 +74,7 @@ def _read_wanted_network(value: object) -> tuple[Network, Uplink]:
     return fields.value("network", read_network), Uplink(fields.integer("uplink", 0, limits.MAX_NETWORKS - 1))
 
 
-def _restore_networks(engine: Engine) -> list[Router]:
+def _restore_networks(engine: NetworkController) -> list[Router]:
     made = []
     for network, uplink in engine.store.load(wanted.KIND_NETWORK, _read_wanted_network):
         router = engine.make_router(network, uplink)
@@ -86,7 +86,7 @@ def _restore_networks(engine: Engine) -> list[Router]:
     return made
 
 
-def _restore_services(engine: Engine) -> None:
+def _restore_services(engine: NetworkController) -> None:
     services = engine.services.load()
     engine.publishing.load()
     for network_id, router in engine.routers.items():
@@ -94,7 +94,7 @@ def _restore_services(engine: Engine) -> None:
     engine.publishing.restore()
 
 
-def _restore_task(engine: Engine, task: Task, kept: dict[str, int]) -> None:
+def _restore_task(engine: NetworkController, task: Task, kept: dict[str, int]) -> None:
     engine.tasks[task.task_id] = task
     for plan, each in zip(engine.plan(task), task.networks, strict=True):
         engine.routers[each.network_id].adopt(task.task_id, plan.addresses)
@@ -103,7 +103,7 @@ def _restore_task(engine: Engine, task: Task, kept: dict[str, int]) -> None:
         engine.serve_names(task, sockets)
 
 
-def reconcile(engine: Engine) -> list[Repair]:
+def reconcile(engine: NetworkController) -> list[Repair]:
     """One pass over everything at once. What cannot be repaired is counted as a failure and tried again next time."""
     began = time.monotonic()
     repairs = [repair for step in _steps(engine) for repair in _run(engine, step)]
@@ -111,7 +111,7 @@ def reconcile(engine: Engine) -> list[Repair]:
     return repairs
 
 
-def repair_node_tables(engine: Engine) -> list[Repair]:
+def repair_node_tables(engine: NetworkController) -> list[Repair]:
     """Repair only the node's nftables tables. This costs one request if only orch has changed the ruleset."""
     return _run(engine, engine.node.repair_table)
 
@@ -119,7 +119,7 @@ def repair_node_tables(engine: Engine) -> list[Repair]:
 class Patrol:
     """A pass every 30 s, one step per turn of the loop, so that names and requests are answered in between."""
 
-    def __init__(self, engine: Engine, report: Callable[[Repair], None]) -> None:
+    def __init__(self, engine: NetworkController, report: Callable[[Repair], None]) -> None:
         self._engine = engine
         self._report = report
         self._left: Iterator[Step] = iter(())
@@ -147,7 +147,7 @@ class Patrol:
         self._spent_s += time.monotonic() - began
 
 
-def _steps(engine: Engine) -> list[Step]:
+def _steps(engine: NetworkController) -> list[Step]:
     steps: list[Step] = [partial(_compact, engine), partial(_repair_mounts, engine), engine.node.repair_table]
     steps.append(lambda: engine.node.repair_uplinks(engine.routers.values()))
     steps += [engine.publishing.claim_again, engine.wires.remove_stale, engine.encryption.repair]
@@ -156,7 +156,7 @@ def _steps(engine: Engine) -> list[Step]:
     return steps
 
 
-def _run(engine: Engine, step: Step) -> list[Repair]:
+def _run(engine: NetworkController, step: Step) -> list[Repair]:
     try:
         repairs = [Repair(kind, detail) for kind, detail in step()]
     except (NetworkFailure, OSError) as failure:
@@ -167,13 +167,13 @@ def _run(engine: Engine, step: Step) -> list[Repair]:
     return repairs
 
 
-def _compact(engine: Engine) -> Found:
+def _compact(engine: NetworkController) -> Found:
     """Not a repair: the moment for it."""
     engine.store.compact()
     return []
 
 
-def _repair_mounts(engine: Engine) -> Found:
+def _repair_mounts(engine: NetworkController) -> Found:
     """Release namespaces that nobody wants: those of a process killed between its steps."""
     known = {engine.places.router(network_id) for network_id in engine.routers}
     known |= {engine.places.task(task_id) for task_id in engine.tasks}
@@ -187,13 +187,13 @@ def _repair_mounts(engine: Engine) -> Found:
     return found
 
 
-def _repair_router(engine: Engine, router: Router) -> Found:
+def _repair_router(engine: NetworkController, router: Router) -> Found:
     if engine.routers.get(router.network.id) is not router:
         return []
     return engine.complete_router(router)
 
 
-def _repair_task(engine: Engine, task: Task) -> Found:
+def _repair_task(engine: NetworkController, task: Task) -> Found:
     found: Found = []
     if engine.tasks.get(task.task_id) is not task:
         return found
@@ -225,7 +225,7 @@ def _repair_task(engine: Engine, task: Task) -> Found:
     return found
 
 
-def _repair_macs(engine: Engine, task: Task, link: NetlinkSocket, links: Mapping[str, rt.Link]) -> Found:
+def _repair_macs(engine: NetworkController, task: Task, link: NetlinkSocket, links: Mapping[str, rt.Link]) -> Found:
     """Earlier versions made the MAC of a task's link from its address; routers know it by the link's number."""
     found: Found = []
     for each, where in zip(engine.plan(task), task.networks, strict=True):
@@ -244,7 +244,7 @@ def _relink(router: Router, task_id: str, plan: InterfacePlan, fd: int) -> None:
     router.attach(task_id, plan.addresses, LinkPlace(plan.name, plan.index, fd))
 
 
-def _namespace_of(engine: Engine, task: Task, found: Found) -> int:
+def _namespace_of(engine: NetworkController, task: Task, found: Found) -> int:
     """The namespace of a task: as mounted, else through its sockets, else a new one. The caller owns the fd."""
     path = engine.places.task(task.task_id)
     if engine.namespaces.is_namespace(path):
@@ -264,7 +264,7 @@ def _namespace_of(engine: Engine, task: Task, found: Found) -> int:
     return fresh.fd
 
 
-def _repair_sockets(engine: Engine, task: Task, fd: int, found: Found) -> None:
+def _repair_sockets(engine: NetworkController, task: Task, fd: int, found: Found) -> None:
     """Make resolver sockets where there are none, e.g. after a restart without a keeper."""
     if engine.resolver.sockets_of(task.task_id) is not None:
         return
@@ -279,7 +279,7 @@ def _repair_sockets(engine: Engine, task: Task, fd: int, found: Found) -> None:
     found.append(("task-sockets", f"task {task.task_id} had no resolver sockets"))
 
 
-def remove_everything(engine: Engine) -> None:
+def remove_everything(engine: NetworkController) -> None:
     """Take down all that this process ever made on the node. Goes on past single failures, then raises the first."""
     first: KernelError | None = None
     for task_id in list(engine.tasks):

@@ -9,7 +9,7 @@ from orch_network import limits
 from orch_network.addresses import parse_address
 from orch_network.datapath.router import Router
 from orch_network.dns.zone import Zone
-from orch_network.errors import Conflict, InvalidRequest, LimitExceeded
+from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
 from orch_network.fields import Fields
 from orch_network.protocol import Service, read_service
 from orch_network.store import WantedStore
@@ -76,7 +76,9 @@ class Services:
         if router.services.get(service.id) == service:
             return
         if service.id not in router.services and len(router.services) >= limits.MAX_SERVICES_PER_NETWORK:
-            raise LimitExceeded(f"network {network_id} has {limits.MAX_SERVICES_PER_NETWORK} services, the limit")
+            raise NetworkLimitExceeded(
+                f"network {network_id} has {limits.MAX_SERVICES_PER_NETWORK} services, the limit"
+            )
         for vip in _vips(service):
             holder = router.holder_of(vip)
             if holder not in (None, service.id):

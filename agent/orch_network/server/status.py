@@ -9,10 +9,10 @@ import os
 from dataclasses import asdict
 
 from orch_network import limits
-from orch_network.server.engine import Engine
+from orch_network.server.engine import NetworkController
 
 
-def status(engine: Engine) -> dict[str, object]:
+def status(engine: NetworkController) -> dict[str, object]:
     """Wanted against kernel, networks by id, and what is wrong. Reads the kernel, changes nothing.
 
     ``firewalls`` and ``warnings`` are sentences; ``silent_nodes`` are those that answer no encrypted packets.
@@ -51,7 +51,7 @@ def status(engine: Engine) -> dict[str, object]:
     }
 
 
-def _warnings(engine: Engine) -> list[str]:
+def _warnings(engine: NetworkController) -> list[str]:
     warnings = [
         f"port {number}/{protocol} is not published on this node: {holder} has it"
         for (_, protocol, number), holder in engine.node.claims.refused.items()
@@ -65,7 +65,7 @@ def _warnings(engine: Engine) -> list[str]:
     return warnings
 
 
-def stats(engine: Engine) -> dict[str, object]:
+def stats(engine: NetworkController) -> dict[str, object]:
     """Counters since the start, and a few sizes."""
     values: dict[str, object] = asdict(engine.counters)
     values["dns_tcp_connections"] = engine.resolver.tcp_connections

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from orch_runtime.cgroups.interface import CgroupBackend
-from orch_runtime.errors import KernelError, Refused
+from orch_runtime.errors import KernelError, SupervisorRefused
 from orch_runtime.kernel.user_namespace import in_user_namespace
 from orch_runtime.log import WARNING, log
 
@@ -33,11 +33,11 @@ def open_backend(parent: str) -> CgroupBackend:
     In a user namespace, where no group can be made, it is the one that does without.
 
     Raises:
-        Refused: no usable hierarchy is mounted.
+        SupervisorRefused: no usable hierarchy is mounted.
     """
     try:
         return open_hierarchy(parent)
-    except (OSError, KernelError, Refused) as error:
+    except (OSError, KernelError, SupervisorRefused) as error:
         if not in_user_namespace():
             raise
         from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- see open_hierarchy
@@ -50,7 +50,7 @@ def open_hierarchy(parent: str, more: tuple[str, ...] = ()) -> CgroupBackend:
     """Return the back end of the version that this host has; `more` names further v1 controllers to use.
 
     Raises:
-        Refused: no usable hierarchy is mounted.
+        SupervisorRefused: no usable hierarchy is mounted.
         KernelError, OSError: `parent` cannot be made.
     """
     # One of the two is needed, and the OCI command line waits for every module.
@@ -63,7 +63,9 @@ def open_hierarchy(parent: str, more: tuple[str, ...] = ()) -> CgroupBackend:
         from orch_runtime.cgroups.v2 import CgroupV2  # noqa: PLC0415
 
         return CgroupV2(unified, parent)
-    raise Refused("no cgroup controllers are mounted: mount cgroup2 on /sys/fs/cgroup, or v1 controllers below it")
+    raise SupervisorRefused(
+        "no cgroup controllers are mounted: mount cgroup2 on /sys/fs/cgroup, or v1 controllers below it"
+    )
 
 
 __all__ = ["CgroupBackend", "open_backend", "open_hierarchy", "read_cgroup_mounts"]

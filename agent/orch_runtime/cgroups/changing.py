@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 
-from orch_runtime.errors import KernelError, Refused
+from orch_runtime.errors import KernelError, SupervisorRefused
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def change_limits(cgroups: CgroupBackend, name: str, limits: LimitsPlan) -> list
     A memory limit below what the group holds is refused before anything changes: cgroup v2 would take it, and kill.
 
     Raises:
-        Refused: the processes hold more memory than they may.
+        SupervisorRefused: the processes hold more memory than they may.
     """
     wanted = limits.get("memory_bytes", -1)
     held = cgroups.memory_held(name) if wanted > 0 else 0
@@ -34,5 +34,5 @@ def change_limits(cgroups: CgroupBackend, name: str, limits: LimitsPlan) -> list
         raise
 
 
-def _too_little(held: int, wanted: int) -> Refused:
-    return Refused(f"it holds {held / _MIB:.0f} MiB of memory, and the new limit is {wanted / _MIB:.0f} MiB")
+def _too_little(held: int, wanted: int) -> SupervisorRefused:
+    return SupervisorRefused(f"it holds {held / _MIB:.0f} MiB of memory, and the new limit is {wanted / _MIB:.0f} MiB")

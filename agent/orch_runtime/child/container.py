@@ -40,7 +40,7 @@ PREPARED, READY, EXECUTING, FAILED, START = b"P", b"R", b"X", b"E", b"S"
 START_ERROR_FILE = "start-error"
 
 
-class Prepared:
+class PreparedChild:
     """What the child has made before it knows its container, and what it inherited for that."""
 
     def __init__(self, channel: socket.socket, host_mounts_fd: int, base: str, last_capability: int) -> None:
@@ -76,7 +76,7 @@ class Prepared:
 
 
 def run_container_child(
-    prepared: Prepared,
+    prepared: PreparedChild,
     join: list[str],
     stages: list[StagePlan],
     controllers: list[tuple[str, str]],
@@ -111,7 +111,7 @@ def run_container_child(
         os._exit(exit_code)
 
 
-def _report(prepared: Prepared, exit_code: int, message: str) -> None:
+def _report(prepared: PreparedChild, exit_code: int, message: str) -> None:
     document = json.dumps({"exit_code": exit_code, "message": message[:4000]}).encode()
     try:
         prepared.channel.send(FAILED + document)
@@ -145,7 +145,7 @@ def _receive_plan(channel: socket.socket) -> tuple[Plan, list[int]]:
     return plan, [received[position] if position >= 0 else -1 for position in layout]
 
 
-def _enter_network(prepared: Prepared, plan: Plan, netns_fd: int) -> None:
+def _enter_network(prepared: PreparedChild, plan: Plan, netns_fd: int) -> None:
     if plan["network"] == "path":
         kernel.setns(netns_fd, kernel.CLONE_NEWNET, plan["netns_path"])
     elif plan["network"] == "new":
@@ -154,7 +154,7 @@ def _enter_network(prepared: Prepared, plan: Plan, netns_fd: int) -> None:
         loopback_up()
 
 
-def _enter_root(prepared: Prepared, plan: Plan, idmap_fd: int) -> None:
+def _enter_root(prepared: PreparedChild, plan: Plan, idmap_fd: int) -> None:
     """Open the sources among the host's mounts, then assemble the container's root and change into it."""
     ids = plan["process"].get("userns")
     trees = rootfs.open_bind_sources(plan)
@@ -170,7 +170,7 @@ def _enter_root(prepared: Prepared, plan: Plan, idmap_fd: int) -> None:
     rootfs.build_root(plan, root_tree, trees)
 
 
-def _become_container(prepared: Prepared, plan: Plan, fds: list[int]) -> None:
+def _become_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> None:
     directory_fd, stdin, stdout, stderr, netns_fd, userns_fd, idmap_fd = fds
     warnings: list[str] = []
     process = plan["process"]

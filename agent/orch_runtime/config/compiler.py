@@ -20,7 +20,7 @@ from orch_runtime.config.parts import (
     read_sysctls,
     read_user,
 )
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.config.resources import read_limits
 from orch_runtime.config.seccomp import compile_filter
 from orch_runtime.errors import InvalidConfig
@@ -59,7 +59,7 @@ def _rootfs(rootfs: OverlayRootfs | BindRootfs, *, readonly: bool) -> RootfsPlan
     return plan
 
 
-def _terminal(process: Reader) -> list[int] | None:
+def _terminal(process: ConfigReader) -> list[int] | None:
     """Return [rows, columns] of the terminal that `process` asks for."""
     size = process.reader("consoleSize")
     rows, columns = (size.integer(key, 0, 65535, 0) for key in ("height", "width"))
@@ -67,7 +67,7 @@ def _terminal(process: Reader) -> list[int] | None:
     return [rows, columns] if process.boolean("terminal") else None
 
 
-def read_process(process: Reader, user: str | None) -> tuple[ProcessPlan, int | None]:
+def read_process(process: ConfigReader, user: str | None) -> tuple[ProcessPlan, int | None]:
     """Read `process` but for its terminal; returns its plan and oomScoreAdj."""
     args = process.texts("args", 65536)
     if not args or not args[0]:
@@ -104,7 +104,7 @@ def read_process(process: Reader, user: str | None) -> tuple[ProcessPlan, int | 
 _SHAREABLE = ("pid", "ipc", "uts", "cgroup")
 
 
-def _namespaces(linux: Reader, netns_path: str | None) -> tuple[str, str, list[str]]:
+def _namespaces(linux: ConfigReader, netns_path: str | None) -> tuple[str, str, list[str]]:
     """Check the list of namespaces.
 
     Returns ("new" | "path" | "host", path of the network namespace, other namespaces that are the host's).
@@ -132,14 +132,14 @@ def _namespaces(linux: Reader, netns_path: str | None) -> tuple[str, str, list[s
     return ("new" if "network" in found else "host"), "", shared
 
 
-def _id_range(linux: Reader) -> IdRange:
+def _id_range(linux: ConfigReader) -> IdRange:
     users, groups = read_id_maps(linux, "uidMappings"), read_id_maps(linux, "gidMappings")
     if len(users) != 1 or users != groups or users[0].inside != 0:
         raise linux.fail("uidMappings", "must be one range that starts at containerID 0 and equals gidMappings")
     return {"first": users[0].outside, "size": users[0].size}
 
 
-def _check_shared(top: Reader, linux: Reader, shared: list[str]) -> None:
+def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> None:
     """Refuse what would change the host through a namespace that the container shares with it."""
     if "uts" in shared and (top.text("hostname", "") or top.text("domainname", "")):
         raise top.fail("hostname", "would change the host's: the container has no uts namespace of its own")
@@ -150,7 +150,7 @@ def _check_shared(top: Reader, linux: Reader, shared: list[str]) -> None:
             raise linux.fail(f"sysctl.{name}", "would change the host: the container shares that namespace with it")
 
 
-def read_filter(seccomp: Reader) -> FilterPlan:
+def read_filter(seccomp: ConfigReader) -> FilterPlan:
     """Compile `linux.seccomp`, which takes some 20 ms; an equal one was compiled before."""
 
     def compile_it() -> FilterPlan:
@@ -160,12 +160,12 @@ def read_filter(seccomp: Reader) -> FilterPlan:
     return remembered("seccomp", seccomp.raw, compile_it)
 
 
-def _paths(linux: Reader, key: str) -> list[str]:
+def _paths(linux: ConfigReader, key: str) -> list[str]:
     given = linux.texts(key)
     return remembered("paths", given, lambda: [normal_path(entry, linux.where(key)) for entry in given])
 
 
-def _mount(entry: Reader) -> MountPlan:
+def _mount(entry: ConfigReader) -> MountPlan:
     # Bind mounts have a source of the container's own: remembering them would only crowd out the others.
     if entry.raw.get("type") == "bind":
         return read_mount(entry)
@@ -195,7 +195,7 @@ def compile_config(
     Raises:
         InvalidConfig: naming the JSON path of what is wrong or not supported.
     """
-    top = Reader(config, "")
+    top = ConfigReader(config, "")
     if not top.text("ociVersion").startswith("1."):
         raise top.fail("ociVersion", "must be a 1.x version of the OCI runtime specification")
     root = top.reader("root")

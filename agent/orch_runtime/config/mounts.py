@@ -7,7 +7,7 @@ from _blake2 import blake2b  # the C module: `hashlib` loads OpenSSL
 
 from orch_runtime.config.memo import remembered
 from orch_runtime.config.parts import normal_path
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import MountPlan, StagePlan
 
@@ -46,7 +46,7 @@ STAGED_ROOTS = ("/proc", "/dev", "/sys/fs/cgroup")
 _STAGED_CHILDREN = ("/dev/pts", "/dev/shm", "/dev/mqueue")  # noqa: S108 -- a mount target
 
 
-def read_mount(reader: Reader) -> MountPlan:
+def read_mount(reader: ConfigReader) -> MountPlan:
     """Read one entry of `mounts`."""
     target = normal_path(reader.text("destination"), reader.where("destination"))
     if target == "/":

@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from orch_runtime.config.reader import Reader
+    from orch_runtime.config.reader import ConfigReader
     from orch_runtime.plan import UserPlan
 
 # include/uapi/asm-generic/resource.h
@@ -47,7 +47,7 @@ def check_id(container_id: str) -> str:
     return container_id
 
 
-def read_user(process: Reader, name: str | None) -> UserPlan:
+def read_user(process: ConfigReader, name: str | None) -> UserPlan:
     """Read `process.user`; `name` ("user", "user:group") takes the place of its ids."""
     user = process.reader("user")
     plan: UserPlan = {
@@ -66,7 +66,7 @@ def read_user(process: Reader, name: str | None) -> UserPlan:
     return plan
 
 
-def read_capabilities(sets: Reader) -> dict[str, int]:
+def read_capabilities(sets: ConfigReader) -> dict[str, int]:
     """Read the five sets of `process.capabilities` as masks."""
     known = (1 << last_capability() + 1) - 1
     masks: dict[str, int] = {}
@@ -85,7 +85,7 @@ def read_capabilities(sets: Reader) -> dict[str, int]:
     return masks
 
 
-def read_rlimits(process: Reader) -> list[list[int]]:
+def read_rlimits(process: ConfigReader) -> list[list[int]]:
     """Read `process.rlimits` as [number, soft, hard], -1 for no limit."""
     limits: list[list[int]] = []
     for rlimit in process.readers("rlimits", 32):
@@ -103,7 +103,7 @@ def read_rlimits(process: Reader) -> list[list[int]]:
     return limits
 
 
-def read_devices(linux: Reader) -> list[list[Any]]:
+def read_devices(linux: ConfigReader) -> list[list[Any]]:
     """Read `linux.devices` as [path, mode, major, minor, uid, gid]."""
     devices: list[list[Any]] = []
     for device in linux.readers("devices"):
@@ -121,7 +121,7 @@ def read_devices(linux: Reader) -> list[list[Any]]:
     return devices
 
 
-def read_sysctls(linux: Reader, network: str) -> list[list[str]]:
+def read_sysctls(linux: ConfigReader, network: str) -> list[list[str]]:
     """Read `linux.sysctl` as [path, value]; `network` is "host" where the container has no network namespace."""
     sysctls: list[list[str]] = []
     for name, value in linux.text_map("sysctl").items():

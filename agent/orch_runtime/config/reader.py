@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _MISSING = object()
 
 
-class Reader:
+class ConfigReader:
     """One JSON object, at a known path; every key has to be asked for, so that unknown ones are found by `finish`."""
 
     def __init__(self, value: object, path: str, unknown: list[str] | None = None) -> None:
@@ -100,16 +100,18 @@ class Reader:
                 raise self.fail(f"{key}.{name}", "must be a string")
         return dict(value)
 
-    def reader(self, key: str) -> Reader:
+    def reader(self, key: str) -> ConfigReader:
         """Return the object under key (empty when absent)."""
-        return Reader(self._get(key, Mapping, "an object", {}), self.where(key), self._unknown)
+        return ConfigReader(self._get(key, Mapping, "an object", {}), self.where(key), self._unknown)
 
-    def readers(self, key: str, limit: int = 1024) -> list[Reader]:
+    def readers(self, key: str, limit: int = 1024) -> list[ConfigReader]:
         """Return the list of objects under key (empty when absent)."""
         value: list[Any] = self._get(key, (list, tuple), "a list", [])
         if len(value) > limit:
             raise self.fail(key, f"has {len(value)} entries; the limit is {limit}")
-        return [Reader(entry, f"{self.where(key)}[{position}]", self._unknown) for position, entry in enumerate(value)]
+        return [
+            ConfigReader(entry, f"{self.where(key)}[{position}]", self._unknown) for position, entry in enumerate(value)
+        ]
 
     def ignore(self, *keys: str) -> None:
         """Accept keys that have no meaning for a runtime of this kind."""

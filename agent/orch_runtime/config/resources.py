@@ -4,7 +4,7 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.config.reader import Reader
+    from orch_runtime.config.reader import ConfigReader
     from orch_runtime.plan import LimitsPlan
 
 _MAX = 1 << 62
@@ -17,7 +17,7 @@ _THROTTLES = {
 }
 
 
-def _device_rules(resources: Reader) -> list[str]:
+def _device_rules(resources: ConfigReader) -> list[str]:
     """Return rules as "allow c 1:3 rwm" / "deny a *:* rwm", in the order given."""
     rules: list[str] = []
     for rule in resources.readers("devices"):
@@ -36,7 +36,7 @@ def _device_rules(resources: Reader) -> list[str]:
     return rules
 
 
-def _read_cpu(cpu: Reader, limits: LimitsPlan) -> None:
+def _read_cpu(cpu: ConfigReader, limits: LimitsPlan) -> None:
     if cpu.has("shares"):
         limits["cpu_shares"] = cpu.integer("shares", 2, 262144)
     if cpu.has("quota"):
@@ -53,7 +53,7 @@ def _read_cpu(cpu: Reader, limits: LimitsPlan) -> None:
     cpu.finish()
 
 
-def _read_block_io(block: Reader, limits: LimitsPlan) -> None:
+def _read_block_io(block: ConfigReader, limits: LimitsPlan) -> None:
     """Weights are from 10 to 1000, as in cgroup v1; 0 is none."""
     weight = block.integer("weight", 0, 1000, 0)
     if weight:
@@ -70,7 +70,7 @@ def _read_block_io(block: Reader, limits: LimitsPlan) -> None:
     block.finish()
 
 
-def read_limits(resources: Reader) -> LimitsPlan:
+def read_limits(resources: ConfigReader) -> LimitsPlan:
     """Read the limits; a value of 0 or -1 means none, as in the OCI specification."""
     limits: LimitsPlan = {}
     memory = resources.reader("memory")

@@ -7,8 +7,8 @@ import errno
 import os
 
 from orch_runtime.config.filter_compaction import compact
-from orch_runtime.config.reader import Reader
-from orch_runtime.errors import InvalidConfig, Refused
+from orch_runtime.config.reader import ConfigReader
+from orch_runtime.errors import InvalidConfig, SupervisorRefused
 from orch_runtime.kernel.descriptors import memfd_create
 from orch_runtime.kernel.seccomp import NEW_LISTENER
 
@@ -62,7 +62,7 @@ def _library() -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(_LIBRARY)
     except OSError as error:
-        raise Refused(
+        raise SupervisorRefused(
             f"linux.seccomp needs {_LIBRARY}, which cannot be loaded ({error}): install libseccomp2"
         ) from error
     context, number = ctypes.c_void_p, ctypes.c_uint32
@@ -78,7 +78,7 @@ def _library() -> ctypes.CDLL:
     return library
 
 
-def _action(reader: Reader, key: str, errno_key: str) -> int:
+def _action(reader: ConfigReader, key: str, errno_key: str) -> int:
     name = reader.text(key)
     if name not in _ACTIONS:
         raise reader.fail(key, f"{name!r} is not supported; known are {', '.join(_ACTIONS)}")
@@ -90,7 +90,7 @@ def _action(reader: Reader, key: str, errno_key: str) -> int:
     return _ACTIONS[name]
 
 
-def _comparisons(rule: Reader) -> list[list[_Comparison]]:
+def _comparisons(rule: ConfigReader) -> list[list[_Comparison]]:
     """Return the conditions of each kernel rule: several on one argument are alternatives, as runc has them."""
     found = []
     for entry in rule.readers("args", 64):
@@ -105,7 +105,7 @@ def _comparisons(rule: Reader) -> list[list[_Comparison]]:
     return [found]
 
 
-def _check_notification(rule: Reader, names: list[str], *, has_listener: bool) -> None:
+def _check_notification(rule: ConfigReader, names: list[str], *, has_listener: bool) -> None:
     """Refuse what would leave a program waiting for ever."""
     if not has_listener:
         raise rule.fail("action", "needs linux.seccomp.listenerPath, the socket of who is to be asked")
@@ -113,7 +113,7 @@ def _check_notification(rule: Reader, names: list[str], *, has_listener: bool) -
         raise rule.fail("names", "sendmsg cannot wait for the listener: it is by this call that the listener comes in")
 
 
-def _add_rules(library: ctypes.CDLL, context: int, seccomp: Reader, default: int) -> None:
+def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, default: int) -> None:
     for rule in seccomp.readers("syscalls", 4096):
         action = _action(rule, "action", "errnoRet")
         if action == default:
@@ -142,9 +142,9 @@ def compile_filter(
 
     Raises:
         InvalidConfig: naming the JSON path.
-        Refused: libseccomp is not installed.
+        SupervisorRefused: libseccomp is not installed.
     """
-    seccomp = Reader(document, path, [])
+    seccomp = ConfigReader(document, path, [])
     default = _action(seccomp, "defaultAction", "defaultErrnoRet")
     flags = 0
     for name in seccomp.texts("flags", 16):
@@ -186,7 +186,7 @@ def features() -> dict[str, object]:
     """Return what `orch-runtime features` says of seccomp."""
     try:
         _library()
-    except Refused:
+    except SupervisorRefused:
         return {"enabled": False}
     return {
         "enabled": True,

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 
 #: Go's names of architectures, which profiles use in conditions, of what uname(2) says.
@@ -82,7 +82,7 @@ def resolve_profile(
     Raises:
         InvalidConfig: naming the place in the profile.
     """
-    top = Reader(profile, path)
+    top = ConfigReader(profile, path)
     resolved: dict[str, Any] = {"defaultAction": top.text("defaultAction")}
     if top.has("defaultErrnoRet"):
         resolved["defaultErrnoRet"] = top.integer("defaultErrnoRet", 0, 4095)
@@ -96,7 +96,7 @@ def resolve_profile(
     return resolved
 
 
-def _architectures(top: Reader, host: Host) -> list[str]:
+def _architectures(top: ConfigReader, host: Host) -> list[str]:
     if top.has("archMap") and top.has("architectures"):
         raise top.fail("archMap", "cannot stand beside architectures")
     if not top.has("archMap"):
@@ -111,7 +111,7 @@ def _architectures(top: Reader, host: Host) -> list[str]:
     return found
 
 
-def _rule(rule: Reader) -> dict[str, Any]:
+def _rule(rule: ConfigReader) -> dict[str, Any]:
     if rule.has("name") and rule.has("names"):
         raise rule.fail("name", "cannot stand beside names")
     names = [rule.text("name")] if rule.has("name") else rule.texts("names", MAX_NAMES)
@@ -126,7 +126,7 @@ def _rule(rule: Reader) -> dict[str, Any]:
     return resolved
 
 
-def _argument(entry: Reader) -> dict[str, Any]:
+def _argument(entry: ConfigReader) -> dict[str, Any]:
     resolved = {
         "index": entry.integer("index", 0, 5),
         "value": entry.integer("value", 0, (1 << 64) - 1, 0),
@@ -137,7 +137,7 @@ def _argument(entry: Reader) -> dict[str, Any]:
     return resolved
 
 
-def _holds(rule: Reader, capabilities: Collection[str], host: Host) -> bool:
+def _holds(rule: ConfigReader, capabilities: Collection[str], host: Host) -> bool:
     """Whether a rule's conditions are met; all that it includes must be, and nothing that it excludes."""
     includes, excludes = rule.reader("includes"), rule.reader("excludes")
     wanted, unwanted = includes.texts("caps", 64), excludes.texts("caps", 64)
@@ -156,7 +156,7 @@ def _holds(rule: Reader, capabilities: Collection[str], host: Host) -> bool:
     )
 
 
-def _kernel(conditions: Reader) -> tuple[int, int] | None:
+def _kernel(conditions: ConfigReader) -> tuple[int, int] | None:
     if not conditions.has("minKernel"):
         return None
     text = conditions.text("minKernel")

@@ -8,9 +8,9 @@ import time
 
 from orch_runtime.cgroups import open_hierarchy
 from orch_runtime.cgroups.interface import CgroupBackend, read_file, write_file
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.config.resources import read_limits
-from orch_runtime.errors import InvalidConfig, KernelError, Refused
+from orch_runtime.errors import InvalidConfig, KernelError, SupervisorRefused
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class ContainerCgroup:
             KernelError: naming the file and the value that the kernel refused.
         """
         cleaned = _without_zeroes(resources)
-        limits = read_limits(Reader(cleaned, "linux.resources", []))
+        limits = read_limits(ConfigReader(cleaned, "linux.resources", []))
         memory = cleaned.get("memory")
         if isinstance(memory, dict) and "swap" not in memory:
             limits.pop("memory_swap_bytes", None)
@@ -161,13 +161,15 @@ class ContainerCgroup:
         """Remove the group, waiting while the kernel still holds it.
 
         Raises:
-            Refused: it is not empty after 10 s.
+            SupervisorRefused: it is not empty after 10 s.
         """
         deadline = time.monotonic() + _REMOVE_TIMEOUT_S
         pause = 0.001
         while not self.backend.remove(self._name):
             if time.monotonic() > deadline:
-                raise Refused(f"cgroup {self.path} is still in use: end the processes {self.processes()} first")
+                raise SupervisorRefused(
+                    f"cgroup {self.path} is still in use: end the processes {self.processes()} first"
+                )
             time.sleep(pause)
             pause = min(pause * 2, 0.05)
 
@@ -181,12 +183,12 @@ def read_extra_writes(resources: Mapping[str, object], version: int) -> list[tup
     return _writes_v1(resources) if version == 1 else _writes_v2(resources)
 
 
-def _numbers(reader: Reader, key: str, low: int = 0, high: int = 1 << 62) -> int:
+def _numbers(reader: ConfigReader, key: str, low: int = 0, high: int = 1 << 62) -> int:
     return reader.integer(key, low, high)
 
 
 def _writes_v1(resources: Mapping[str, object]) -> list[tuple[str, str, str]]:
-    top = Reader(resources, "linux.resources", [])
+    top = ConfigReader(resources, "linux.resources", [])
     cpu, memory = top.reader("cpu"), top.reader("memory")
     writes: list[tuple[str, str, str]] = []
     for key, controller, file in (
@@ -217,7 +219,7 @@ def _writes_v1(resources: Mapping[str, object]) -> list[tuple[str, str, str]]:
 
 
 def _writes_v2(resources: Mapping[str, object]) -> list[tuple[str, str, str]]:
-    top = Reader(resources, "linux.resources", [])
+    top = ConfigReader(resources, "linux.resources", [])
     cpu = top.reader("cpu")
     writes: list[tuple[str, str, str]] = []
     if cpu.has("idle"):

@@ -16,7 +16,7 @@ from orch_runtime.oci.config.process import ProcessSpec
 from orch_runtime.oci.config.spec import NAMESPACES
 from orch_runtime.oci.init import READY, failure_of, give_streams, report
 from orch_runtime.oci.launch import end_child, receive
-from orch_runtime.oci.state import Record, open_process
+from orch_runtime.oci.state import ContainerRecord, open_process
 from orch_runtime.values import value
 
 TYPE_CHECKING = False
@@ -60,7 +60,7 @@ def _foreign_namespaces(pid: int) -> int:
 
 
 def _run_intermediate(  # noqa: PLR0917 -- called once, in a fork
-    request: ExecRequest, channel: _socket.socket, record: Record, pidfd: int, join: list[str], last: int
+    request: ExecRequest, channel: _socket.socket, record: ContainerRecord, pidfd: int, join: list[str], last: int
 ) -> None:
     code = 1
     try:
@@ -132,7 +132,7 @@ def _run_program(
         os._exit(code)
 
 
-def _await_program(channel: _socket.socket, request: ExecRequest, record: Record, pid: int) -> None:
+def _await_program(channel: _socket.socket, request: ExecRequest, record: ContainerRecord, pid: int) -> None:
     """Wait until the program runs, which is when the channel closes; what a child says after it was ready is raised."""
     data, rights, _, _ = channel.recvmsg(65536, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
     if rights:
@@ -154,7 +154,7 @@ def _below(folders: list[str], subgroup: str) -> list[str]:
     return below
 
 
-def execute_in(record: Record, request: ExecRequest) -> int:
+def execute_in(record: ContainerRecord, request: ExecRequest) -> int:
     """Run a program in a container; returns its pid (a child of ours) once it is executed.
 
     Raises:

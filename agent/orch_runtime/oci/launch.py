@@ -17,7 +17,7 @@ from orch_runtime.oci.cgroup import ContainerCgroup
 from orch_runtime.oci.config.process import no_effect
 from orch_runtime.oci.config.spec import ContainerSpec, read_spec
 from orch_runtime.oci.program import drop_missing_capabilities
-from orch_runtime.oci.state import CONFIG_FILE, START_SOCKET, Record, Store, oci_state, process_state
+from orch_runtime.oci.state import CONFIG_FILE, START_SOCKET, ContainerRecord, StateDirectory, oci_state, process_state
 from orch_runtime.values import read_json, replace, value, write_json
 
 TYPE_CHECKING = False
@@ -173,7 +173,7 @@ def end_child(pid: int) -> None:
 class Launcher:
     """Makes one container; whatever has been made is taken back when it fails."""
 
-    def __init__(self, store: Store, request: CreateRequest) -> None:
+    def __init__(self, store: StateDirectory, request: CreateRequest) -> None:
         self._store = store
         self._request = request
         self.config, self._config_text = read_config(request.config_path)
@@ -217,8 +217,8 @@ class Launcher:
             return ContainerCgroup("")
         return cgroup
 
-    def _record(self, cgroup: ContainerCgroup) -> Record:
-        return Record(
+    def _record(self, cgroup: ContainerCgroup) -> ContainerRecord:
+        return ContainerRecord(
             id=self._request.id,
             oci_version=self.spec.oci_version,
             bundle=self._request.bundle,
@@ -231,7 +231,7 @@ class Launcher:
             annotations=self.spec.annotations,
         )
 
-    def create(self) -> Record:
+    def create(self) -> ContainerRecord:
         """Make the container, up to the point before its program is executed.
 
         Raises:
@@ -292,7 +292,7 @@ class Launcher:
         join_cgroups(cgroup.join_paths(), pid)
         return pid
 
-    def _launch(self, folder: str, cgroup: ContainerCgroup) -> Record:
+    def _launch(self, folder: str, cgroup: ContainerCgroup) -> ContainerRecord:
         if os.geteuid() == 0:
             # Before anything of the container's can see us: /proc/PID of ours leads to the host.
             kernel.prctl(kernel.PR_SET_DUMPABLE, 0)

@@ -8,7 +8,7 @@ import time
 
 from orch_runtime.errors import InvalidConfig, StartFailed, WrongState
 from orch_runtime.oci.cgroup import ContainerCgroup
-from orch_runtime.oci.state import START_SOCKET, Record, Store, oci_state, send_signal
+from orch_runtime.oci.state import START_SOCKET, ContainerRecord, StateDirectory, oci_state, send_signal
 from orch_runtime.values import read_json, write_json
 
 TYPE_CHECKING = False
@@ -22,7 +22,7 @@ _END_TIMEOUT_S = 10.0
 _FAILED = b"E"  # as in oci.init, which is not needed here
 
 
-def hooks_of(store: Store, record: Record, stage: str) -> tuple[Hook, ...]:
+def hooks_of(store: StateDirectory, record: ContainerRecord, stage: str) -> tuple[Hook, ...]:
     """Return the hooks of a stage of a container that exists."""
     try:
         config = store.config(record.id)
@@ -35,7 +35,7 @@ def hooks_of(store: Store, record: Record, stage: str) -> tuple[Hook, ...]:
         return ()
 
 
-def _hand_on_listener(store: Store, record: Record, rights: Sequence[tuple[int, int, bytes]]) -> None:
+def _hand_on_listener(store: StateDirectory, record: ContainerRecord, rights: Sequence[tuple[int, int, bytes]]) -> None:
     from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
 
     try:
@@ -45,7 +45,7 @@ def _hand_on_listener(store: Store, record: Record, rights: Sequence[tuple[int, 
         raise
 
 
-def _await_program(store: Store, record: Record) -> None:
+def _await_program(store: StateDirectory, record: ContainerRecord) -> None:
     """Tell the container to go on, and wait until its program runs."""
     folder = store.folder(record.id)
     claimed = f"{START_SOCKET}.claimed"
@@ -74,7 +74,7 @@ def _await_program(store: Store, record: Record) -> None:
         raise StartFailed(document["message"], document["exit_code"])
 
 
-def start(store: Store, record: Record, *, wait_for_word: bool = True) -> list[str]:
+def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool = True) -> list[str]:
     """Let a created container execute its program; returns warnings.
 
     One that was made to say when it is ready is waited for, in another process without `wait_for_word`.
@@ -111,7 +111,7 @@ def start(store: Store, record: Record, *, wait_for_word: bool = True) -> list[s
     return []
 
 
-def _wait_for_end(store: Store, record: Record) -> None:
+def _wait_for_end(store: StateDirectory, record: ContainerRecord) -> None:
     deadline = time.monotonic() + _END_TIMEOUT_S
     pause = 0.001
     while store.status(record) != "stopped":
@@ -121,7 +121,7 @@ def _wait_for_end(store: Store, record: Record) -> None:
         pause = min(pause * 2, 0.05)
 
 
-def delete(store: Store, record: Record, *, force: bool) -> list[str]:
+def delete(store: StateDirectory, record: ContainerRecord, *, force: bool) -> list[str]:
     """Remove what is left of a container; returns warnings of poststop hooks.
 
     Raises:
@@ -150,6 +150,6 @@ def delete(store: Store, record: Record, *, force: bool) -> list[str]:
     return run_hooks_leniently(hooks, write_json(oci_state(record, "stopped")).encode(), "poststop")
 
 
-def update(record: Record, resources: Mapping[str, object]) -> list[str]:
+def update(record: ContainerRecord, resources: Mapping[str, object]) -> list[str]:
     """Set new limits on a container; returns warnings."""
     return ContainerCgroup(record.cgroup).apply(resources, new=False)

@@ -17,7 +17,7 @@ from orch_runtime.values import replace
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.oci.config.spec import ContainerSpec
-    from orch_runtime.oci.state import Record
+    from orch_runtime.oci.state import ContainerRecord
 
 FOLDER = "notify"
 _SOCKET = "notify"
@@ -53,7 +53,7 @@ def listen(state_folder: str) -> _socket.socket | None:
     return listener
 
 
-def pass_on(listener: _socket.socket, record: Record, host_socket: str) -> None:
+def pass_on(listener: _socket.socket, record: ContainerRecord, host_socket: str) -> None:
     """Wait until the container says that it is ready, or ends; tell the host the former."""
     try:
         pidfd = pidfd_open(record.pid)

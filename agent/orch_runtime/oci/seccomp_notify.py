@@ -12,7 +12,7 @@ import struct
 
 from orch_runtime.errors import StartFailed
 from orch_runtime.oci.cli.main import SPEC_VERSION
-from orch_runtime.oci.state import Record, oci_state
+from orch_runtime.oci.state import ContainerRecord, oci_state
 from orch_runtime.values import write_json
 
 TYPE_CHECKING = False
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 10.0
 
 
-def hand_on(rights: Sequence[tuple[int, int, bytes]], seccomp: Mapping[str, Any], record: Record, pid: int) -> None:
+def hand_on(
+    rights: Sequence[tuple[int, int, bytes]], seccomp: Mapping[str, Any], record: ContainerRecord, pid: int
+) -> None:
     """Send the listener to who is to be asked, with the state that the specification wants beside it.
 
     `rights` is the ancillary data that it came with, `seccomp` the config's `linux.seccomp`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from orch_runtime.config.parts import check_id
-from orch_runtime.errors import AlreadyExists, InvalidConfig, KernelError, NotFound
+from orch_runtime.errors import ContainerExists, ContainerNotFound, InvalidConfig, KernelError
 from orch_runtime.kernel.descriptors import pidfd_open, pidfd_send_signal
 from orch_runtime.values import read_json, value, write_json
 
@@ -24,7 +24,7 @@ _ENDED = ("", "Z", "X")  # states of /proc/PID/stat
 
 
 @value
-class Record:
+class ContainerRecord:
     """The state file. `start_time` (clock ticks since boot) tells the process from a later one of the same number.
 
     `cgroup` is "" for a container without a group.
@@ -52,7 +52,7 @@ def process_state(pid: int) -> tuple[str, int]:
     return fields[0], int(fields[19])
 
 
-def open_process(record: Record) -> int:
+def open_process(record: ContainerRecord) -> int:
     """Return a pidfd of a container's first process, -1 when it has ended; never one of a later process."""
     try:
         pidfd = pidfd_open(record.pid)
@@ -66,7 +66,7 @@ def open_process(record: Record) -> int:
     return pidfd
 
 
-def send_signal(record: Record, number: int) -> None:
+def send_signal(record: ContainerRecord, number: int) -> None:
     """Send a signal to a container's first process, if that has not ended."""
     pidfd = open_process(record)
     if pidfd < 0:
@@ -79,7 +79,7 @@ def send_signal(record: Record, number: int) -> None:
         os.close(pidfd)
 
 
-class Store:
+class StateDirectory:
     """The folder with all containers of one `--root`."""
 
     def __init__(self, root: str) -> None:
@@ -93,19 +93,19 @@ class Store:
         """Make the container's folder.
 
         Raises:
-            AlreadyExists: the id is taken.
+            ContainerExists: the id is taken.
         """
         folder = self.folder(container_id)
         try:
             os.makedirs(self.root, 0o700, exist_ok=True)
             os.mkdir(folder, 0o700)  # a config may hold secrets
         except FileExistsError as error:
-            raise AlreadyExists(f"container {container_id} exists; delete it or take another id") from error
+            raise ContainerExists(f"container {container_id} exists; delete it or take another id") from error
         except OSError as error:
             raise KernelError("mkdir", error.errno or 0, folder) from error
         return folder
 
-    def save(self, record: Record) -> None:
+    def save(self, record: ContainerRecord) -> None:
         """Write the state file; its rename is what makes the container exist."""
         folder = self.folder(record.id)
         temporary = f"{folder}/{STATE_FILE}.new"
@@ -113,17 +113,17 @@ class Store:
             file.write(write_json({**vars(record), "annotations": dict(record.annotations)}))
         os.rename(temporary, f"{folder}/{STATE_FILE}")
 
-    def load(self, container_id: str) -> Record:
+    def load(self, container_id: str) -> ContainerRecord:
         """Read the state file.
 
         Raises:
-            NotFound: there is no such container.
+            ContainerNotFound: there is no such container.
         """
         try:
             with open(f"{self.folder(container_id)}/{STATE_FILE}", encoding="utf-8") as file:
-                return Record(**read_json(file.read()))
+                return ContainerRecord(**read_json(file.read()))
         except (OSError, InvalidConfig) as error:
-            raise NotFound(f"container {container_id} does not exist below {self.root}") from error
+            raise ContainerNotFound(f"container {container_id} does not exist below {self.root}") from error
 
     def config(self, container_id: str) -> dict[str, Any]:
         """Return the config the container was made from."""
@@ -146,17 +146,17 @@ class Store:
         except FileNotFoundError:
             return
 
-    def all(self) -> list[Record]:
+    def all(self) -> list[ContainerRecord]:
         """Return every container, oldest first."""
         found = []
         for name in os.listdir(self.root) if os.path.isdir(self.root) else ():
             try:
                 found.append(self.load(name))
-            except NotFound:
+            except ContainerNotFound:
                 continue
         return sorted(found, key=lambda record: record.created)
 
-    def status(self, record: Record) -> str:
+    def status(self, record: ContainerRecord) -> str:
         """Return "created", "running" or "stopped" ("paused" is the cgroup's to tell)."""
         letter, start_time = process_state(record.pid)
         if letter in _ENDED or start_time != record.start_time:
@@ -164,7 +164,7 @@ class Store:
         return "created" if os.path.exists(f"{self.folder(record.id)}/{START_SOCKET}") else "running"
 
 
-def oci_state(record: Record, status: str) -> dict[str, Any]:
+def oci_state(record: ContainerRecord, status: str) -> dict[str, Any]:
     """Return the state object of the OCI runtime specification (runtime.md, "State")."""
     state: dict[str, Any] = {
         "ociVersion": record.oci_version,

@@ -18,7 +18,7 @@ from orch_runtime.keeper import start_time
 from orch_runtime.kernel import process
 from orch_runtime.kernel.buffers import enlarge_buffers
 from orch_runtime.log import WARNING, log
-from orch_runtime.supervisor.demand import Demand
+from orch_runtime.supervisor.demand import StartRate
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
 
@@ -101,7 +101,7 @@ class ChildPool:
         self._loop = loop
         self._cgroups = cgroups
         self._base = base
-        self._demand = Demand(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        self._demand = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         self._is_closed = False
         self._host_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
         with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
@@ -147,7 +147,9 @@ class ChildPool:
             raise
         if pid == 0:
             try:
-                prepared = container_child.Prepared(theirs, self._host_mounts_fd, self._base, self._last_capability)
+                prepared = container_child.PreparedChild(
+                    theirs, self._host_mounts_fd, self._base, self._last_capability
+                )
                 prepared.has_netns = netns
                 container_child.run_container_child(
                     prepared, join, stages, self._controllers, own_cgroup="cgroup" not in shared

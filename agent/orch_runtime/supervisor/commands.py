@@ -20,7 +20,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from orch_runtime.supervisor.engine import Engine
+    from orch_runtime.supervisor.engine import Supervisor
 
     Done = Callable[[dict[str, object]], None]
 
@@ -32,7 +32,7 @@ _EDGE_READ = 1 | (1 << 31)
 class RunningCommand:
     """One running command; `done` gets what protocol.ExecResult carries."""
 
-    def __init__(self, engine: Engine, pid: int, pidfd: int, status: int, done: Done) -> None:
+    def __init__(self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
         self.pid = pid
         self._loop = engine.loop
         self._pidfd, self._status = pidfd, status
@@ -138,7 +138,7 @@ class KeptCommand(RunningCommand):
     """A command with streams of its own; the exit journal tells its end."""
 
     def __init__(  # noqa: PLR0917 -- as its parent
-        self, engine: Engine, pid: int, pidfd: int, status: int, done: Done, directory: str
+        self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done, directory: str
     ) -> None:
         super().__init__(engine, pid, pidfd, status, done)
         self.start_time = start_time(pid)

@@ -13,7 +13,7 @@ CHILD_BYTES = 2 << 20
 MEMORY_PART = 50
 
 
-class Demand:
+class StartRate:
     """Counts starts. Times are seconds of a monotonic clock.
 
     Args:

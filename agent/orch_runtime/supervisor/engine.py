@@ -14,13 +14,13 @@ from orch_runtime.cgroups.changing import change_limits
 from orch_runtime.child.container import START, START_ERROR_FILE
 from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND
 from orch_runtime.errors import (
-    AlreadyExists,
+    ContainerExists,
+    ContainerNotFound,
     InvalidConfig,
     KernelError,
-    NotFound,
-    Refused,
     RuntimeFailure,
     StartFailed,
+    SupervisorRefused,
     WrongState,
 )
 from orch_runtime.kernel.descriptors import pidfd_send_signal
@@ -51,7 +51,7 @@ def unix_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class Engine:
+class Supervisor:
     """Containers by id. Methods raise RuntimeFailure; those that take time answer by callback."""
 
     def __init__(self, root: str, loop: Loop, cgroups: CgroupBackend, pool: ChildPool, store: FdStore) -> None:
@@ -78,7 +78,7 @@ class Engine:
         """Return a container by id."""
         container = self.containers.get(container_id) if isinstance(container_id, str) else None
         if container is None:
-            raise NotFound(f"no container {container_id!r}; `list` shows those there are")
+            raise ContainerNotFound(f"no container {container_id!r}; `list` shows those there are")
         return container
 
     def alive(self) -> list[Container]:
@@ -103,7 +103,7 @@ class Engine:
         existing = self.containers.get(container_id)
         if existing is not None:
             if existing.checksum != checksum:
-                raise AlreadyExists(
+                raise ContainerExists(
                     f"container {container_id} exists with another plan; delete it first or take another id"
                 )
             if existing.status == names.STATUS_CREATING:
@@ -114,9 +114,9 @@ class Engine:
                 done(existing, None)
             return
         if self.closing:
-            raise Refused("the runtime is shutting down")
+            raise SupervisorRefused("the runtime is shutting down")
         if len(self.containers) >= MAX_CONTAINERS or len(self._queue) >= MAX_QUEUED:
-            raise Refused(f"there are {len(self.containers)} containers; the limit is {MAX_CONTAINERS}")
+            raise SupervisorRefused(f"there are {len(self.containers)} containers; the limit is {MAX_CONTAINERS}")
         container = Container(container_id, f"{self.root}/containers/{container_id}")
         container.checksum = checksum
         container.take_plan(plan)

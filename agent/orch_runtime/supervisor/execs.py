@@ -14,7 +14,7 @@ import time
 
 from orch_runtime import names
 from orch_runtime.child.execution import run_exec_child
-from orch_runtime.errors import InvalidConfig, Refused, WrongState
+from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
 from orch_runtime.kernel import process
 from orch_runtime.supervisor.commands import RECORD_PREFIX, KeptCommand, RunningCommand
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from orch_runtime.plan import ProcessPlan
     from orch_runtime.supervisor.commands import Done
     from orch_runtime.supervisor.container import Container
-    from orch_runtime.supervisor.engine import Engine
+    from orch_runtime.supervisor.engine import Supervisor
 
 MAX_RUNNING = 256
 MAX_TIMEOUT_MS = 24 * 3600 * 1000
@@ -40,7 +40,7 @@ MAX_TIMEOUT_MS = 24 * 3600 * 1000
 class Execs:
     """Starts commands and answers when they end."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Supervisor) -> None:
         self._engine = engine
         self._own_pids_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
@@ -53,7 +53,7 @@ class Execs:
         if container.status != names.STATUS_RUNNING:
             raise WrongState(f"container {container.id} is {container.status}; commands run in running ones only")
         if self.running >= MAX_RUNNING:
-            raise Refused(f"{self.running} commands are running in containers; the limit is {MAX_RUNNING}")
+            raise SupervisorRefused(f"{self.running} commands are running in containers; the limit is {MAX_RUNNING}")
 
     def collect(self, container: Container, request: dict[str, object], done: Done) -> None:
         """Run a command and collect what it writes; `done` gets what protocol.ExecResult carries.

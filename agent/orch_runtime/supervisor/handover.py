@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import NoReturn
 
-    from orch_runtime.supervisor.engine import Engine
+    from orch_runtime.supervisor.engine import Supervisor
 
 END_PREFIX = "end:"
 _SOCKET_NAME = "estate.sock"
@@ -31,7 +31,7 @@ _ANSWER_S = 10.0
 _KEPT_S = 600.0
 
 
-def leave_estate(engine: Engine) -> NoReturn:
+def leave_estate(engine: Supervisor) -> NoReturn:
     """End this process, but not before a successor has what containers would lose with it."""
     try:
         held = dict(_held(engine))
@@ -42,7 +42,7 @@ def leave_estate(engine: Engine) -> NoReturn:
     os._exit(0)
 
 
-def _held(engine: Engine) -> Iterator[tuple[str, list[int]]]:
+def _held(engine: Supervisor) -> Iterator[tuple[str, list[int]]]:
     for container in engine.alive():
         if container.pidfd >= 0:
             yield f"{END_PREFIX}{container.id}", [container.pidfd]

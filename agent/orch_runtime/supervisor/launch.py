@@ -7,7 +7,7 @@ import os
 import resource
 
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.errors import InvalidConfig, KernelError, Refused
+from orch_runtime.errors import InvalidConfig, KernelError, SupervisorRefused
 from orch_runtime.id_maps import IdMap, open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
@@ -80,7 +80,7 @@ def open_userns(plan: Plan, *more: IdMap) -> int:
     """Create a user namespace with the container's ids and `more`; -1 when the container has none.
 
     Raises:
-        Refused: the kernel does not create it.
+        SupervisorRefused: the kernel does not create it.
     """
     ids = plan["process"].get("userns")
     if ids is None:
@@ -89,7 +89,7 @@ def open_userns(plan: Plan, *more: IdMap) -> int:
     try:
         return open_mapped_namespace(maps, maps)
     except KernelError as error:
-        raise Refused(
+        raise SupervisorRefused(
             f"cannot create a user namespace ({error}); raise the sysctl user.max_user_namespaces, "
             "or set `userns: false`"
         ) from error
@@ -99,14 +99,14 @@ def refuse_the_last_descriptors() -> None:
     """Keep some descriptors for those who call, and for ends.
 
     Raises:
-        Refused: there are only those left.
+        SupervisorRefused: there are only those left.
     """
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     # The folder's size is their number since Linux 6.2. The newest one's number would say little: what was closed since
     # the last start leaves low ones free, however many are in use.
     used = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
     if used >= most - _KEPT_DESCRIPTORS:
-        raise Refused(
+        raise SupervisorRefused(
             f"the runtime has nearly all of the {most} files open that it may: end containers, "
             "or raise LimitNOFILE of the node's service"
         )

@@ -10,24 +10,24 @@ import os
 import socket
 
 from orch_runtime import names
-from orch_runtime.errors import InvalidConfig, Refused, WrongState
+from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from orch_runtime.supervisor.container import Container
-    from orch_runtime.supervisor.engine import Engine
+    from orch_runtime.supervisor.engine import Supervisor
     from orch_runtime.supervisor.loop import Loop
 
 MAX_LISTENERS = 64
 _PREFIX = "attach:"
 
 
-class Listener:
+class AttachedClient:
     """One who is attached. What it does not read in time is left out, and told: a program never waits for it."""
 
-    def __init__(self, loop: Loop, descriptors: list[int], on_gone: Callable[[Listener], None]) -> None:
+    def __init__(self, loop: Loop, descriptors: list[int], on_gone: Callable[[AttachedClient], None]) -> None:
         self._loop = loop
         self._descriptors = dict(zip(("stdout", "stderr"), descriptors, strict=False))
         self._on_gone = on_gone
@@ -62,18 +62,18 @@ class Listener:
             self._on_gone(self)
 
 
-def _listen(engine: Engine, container: Container, name: str, descriptors: list[int]) -> None:
+def _listen(engine: Supervisor, container: Container, name: str, descriptors: list[int]) -> None:
     log = container.log
     assert log is not None
 
-    def gone(listener: Listener) -> None:
+    def gone(listener: AttachedClient) -> None:
         log.listeners.remove(listener)
         engine.store.drop(name)
 
-    log.listeners.append(Listener(engine.loop, descriptors, gone))
+    log.listeners.append(AttachedClient(engine.loop, descriptors, gone))
 
 
-def attach(engine: Engine, container: Container, descriptors: list[int]) -> dict[str, object]:
+def attach(engine: Supervisor, container: Container, descriptors: list[int]) -> dict[str, object]:
     """Attach a caller who sent [socket, stdout, stderr]; the container's input, if it has one, goes over the socket.
 
     Raises:
@@ -86,7 +86,7 @@ def attach(engine: Engine, container: Container, descriptors: list[int]) -> dict
     if container.log is None:
         raise WrongState(f"the output of container {container.id} goes nowhere (no logging): nothing can be attached")
     if len(container.log.listeners) >= MAX_LISTENERS:
-        raise Refused(f"{MAX_LISTENERS} are attached to container {container.id} already; let one leave")
+        raise SupervisorRefused(f"{MAX_LISTENERS} are attached to container {container.id} already; let one leave")
     name = f"{_PREFIX}{container.id}:{os.urandom(6).hex()}"
     engine.store.put(name, descriptors[1:])
     _listen(engine, container, name, [os.dup(fd) for fd in descriptors[1:]])
@@ -97,7 +97,7 @@ def attach(engine: Engine, container: Container, descriptors: list[int]) -> dict
     return {"stdin": container.has_stdin, "terminal": container.has_terminal}
 
 
-def restore(engine: Engine) -> None:
+def restore(engine: Supervisor) -> None:
     """Take back those who were attached when the last supervisor died."""
     for name in [entry for entry in engine.store.restored if entry.startswith(_PREFIX)]:
         container = engine.containers.get(name.removeprefix(_PREFIX).rpartition(":")[0])

@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from orch_runtime.supervisor.listeners import Listener
+    from orch_runtime.supervisor.listeners import AttachedClient
     from orch_runtime.supervisor.loop import Loop
 
 LINE_BYTES = 16384
@@ -135,7 +135,7 @@ class LogPump:
         self._loop = loop
         self._scratch = scratch
         self._open: dict[int, str] = dict(zip(descriptors, ("stdout", "stderr"), strict=False))
-        self.listeners: list[Listener] = []
+        self.listeners: list[AttachedClient] = []
         # How much of what is in a pipe the listeners have had already.
         self._told = dict.fromkeys(descriptors, 0)
         self._terminal = self._terminal_pipe = -1

@@ -15,13 +15,13 @@ from orch_runtime.keeper import Complaints
 from orch_runtime.kernel import process
 from orch_runtime.log import INFO, log
 from orch_runtime.supervisor.children import ChildPool
-from orch_runtime.supervisor.engine import Engine
+from orch_runtime.supervisor.engine import Supervisor
 from orch_runtime.supervisor.execs import Execs
 from orch_runtime.supervisor.handover import inherit, leave_estate
 from orch_runtime.supervisor.loop import Loop
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.recovery import recover
-from orch_runtime.supervisor.server import Server
+from orch_runtime.supervisor.server import SupervisorServer
 
 _SOCKET_NAME = "runtime.sock"
 
@@ -56,7 +56,7 @@ def _await_turn(root: str, channel: socket.socket) -> bool:
     return not keeper.poll(0)
 
 
-def _on_keeper(engine: Engine, channel: socket.socket) -> None:
+def _on_keeper(engine: Supervisor, channel: socket.socket) -> None:
     message, descriptors = fdstore.receive(channel)
     for fd in descriptors:
         os.close(fd)
@@ -84,12 +84,12 @@ def main(arguments: list[str]) -> int:
     loop = Loop()
     cgroups = open_backend(options["--cgroup-parent"])
     pool = ChildPool(loop, cgroups, base, int(options.get("--pool", "4")))
-    engine = Engine(root, loop, cgroups, pool, store)
+    engine = Supervisor(root, loop, cgroups, pool, store)
     listener = _listen(root, store)
     execs = Execs(engine)
     operations = Operations(engine, execs)
     recover(engine, execs)
-    server = Server(loop, listener, operations.handlers)
+    server = SupervisorServer(loop, listener, operations.handlers)
     operations.server = server
     engine.publish = server.publish
     loop.on_idle = pool.refill

@@ -6,7 +6,7 @@ import os
 
 from orch_runtime import fdstore, names
 from orch_runtime.code_version import code_version
-from orch_runtime.errors import InvalidConfig, NotFound, Refused, RuntimeFailure
+from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.listeners import attach
 from orch_runtime.supervisor.usage import container_usage
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from orch_runtime.plan import LimitsPlan
     from orch_runtime.supervisor.commands import KeptCommand
     from orch_runtime.supervisor.container import Container
-    from orch_runtime.supervisor.engine import Engine
+    from orch_runtime.supervisor.engine import Supervisor
     from orch_runtime.supervisor.execs import Execs
-    from orch_runtime.supervisor.server import Connection, Handler, Server
+    from orch_runtime.supervisor.server import ClientConnection, Handler, SupervisorServer
 
 PROTOCOL_VERSION = 1
 _LIMIT_NAMES = {
@@ -39,12 +39,12 @@ _LIMIT_NAMES = {
 class Operations:
     """One method for each operation of the protocol."""
 
-    def __init__(self, engine: Engine, execs: Execs) -> None:
+    def __init__(self, engine: Supervisor, execs: Execs) -> None:
         self.engine = engine
         self.execs = execs
-        self.server: Server | None = None
+        self.server: SupervisorServer | None = None
         self._code = code_version()
-        self._running: dict[tuple[Connection, int], KeptCommand] = {}
+        self._running: dict[tuple[ClientConnection, int], KeptCommand] = {}
         self.handlers: dict[str, Handler] = {
             names.OP_CREATE: self._launch,
             names.OP_RUN: self._launch,
@@ -68,7 +68,7 @@ class Operations:
         }
 
     def _answer(
-        self, connection: Connection, seq: int, result: dict[str, object], error: Exception | None = None
+        self, connection: ClientConnection, seq: int, result: dict[str, object], error: Exception | None = None
     ) -> None:
         if error is None:
             connection.send({"seq": seq, "ok": result})
@@ -76,7 +76,9 @@ class Operations:
             assert self.server is not None
             self.server.fail(connection, seq, error)
 
-    def _launch(self, connection: Connection, seq: int, message: dict[str, object], raw: bytes, fds: list[int]) -> None:
+    def _launch(
+        self, connection: ClientConnection, seq: int, message: dict[str, object], raw: bytes, fds: list[int]
+    ) -> None:
         def done(container: Container, error: Exception | None) -> None:
             self._answer(connection, seq, container.public(), error)
 
@@ -87,12 +89,14 @@ class Operations:
         self.engine.launch(message.get("plan"), raw, fds, done, start=message["op"] == names.OP_RUN)  # type: ignore[arg-type]
 
     def _start(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         container = self.engine.get(message.get("id"))
         self.engine.start(container, lambda error: self._answer(connection, seq, container.public(), error))
 
-    def _kill(self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]) -> None:
+    def _kill(
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+    ) -> None:
         number = message.get("signal", 15)
         if not isinstance(number, int):
             raise InvalidConfig("signal", "must be a number")
@@ -100,31 +104,35 @@ class Operations:
         self._answer(connection, seq, {})
 
     def _delete(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         container = self.engine.get(message.get("id"))
         self.engine.delete(container, lambda: self._answer(connection, seq, {}), force=bool(message.get("force")))
 
     def _state(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         self._answer(connection, seq, self.engine.get(message.get("id")).public())
 
-    def _list(self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]) -> None:
+    def _list(
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+    ) -> None:
         containers = [container.public() for container in self.engine.containers.values()]
         if message.get("brief"):  # annotations are user data, and may add up to more than a packet
             containers = [{**container, "annotations": {}} for container in containers]
         self._answer(connection, seq, {"containers": containers})
 
     def _attach(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         try:
             self._answer(connection, seq, attach(self.engine, self.engine.get(message.get("id")), fds))
         finally:
             close_all(fds)
 
-    def _exec(self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]) -> None:
+    def _exec(
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
+    ) -> None:
         def done(result: dict[str, object]) -> None:
             connection.on_close.pop(seq, None)
             self._running.pop((connection, seq), None)
@@ -144,14 +152,16 @@ class Operations:
         self._running[connection, seq] = command
         connection.on_close[seq] = command.hang_up
 
-    def _command(self, connection: Connection, of: object) -> KeptCommand:
+    def _command(self, connection: ClientConnection, of: object) -> KeptCommand:
         command = self._running.get((connection, of)) if isinstance(of, int) else None
         if command is None:
-            raise NotFound(f"no command with the request number {of!r} runs on this connection; it may have ended")
+            raise ContainerNotFound(
+                f"no command with the request number {of!r} runs on this connection; it may have ended"
+            )
         return command
 
     def _exec_leave(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         """Let a command go on without its caller, who sends its ends of the streams; `exec` is as for a signal."""
         try:
@@ -165,7 +175,7 @@ class Operations:
         self._answer(connection, seq, {})
 
     def _exec_signal(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         """Signal a command that was started on this connection: `exec` is the number of its request."""
         number = message.get("signal")
@@ -175,7 +185,7 @@ class Operations:
         self._answer(connection, seq, {})
 
     def _processes(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         container = self.engine.get(message.get("id"))
         alive = container.status != names.STATUS_EXITED
@@ -183,7 +193,7 @@ class Operations:
         self._answer(connection, seq, {"pids": sorted(pids)})
 
     def _stats(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         ids = message.get("ids")
         if ids is not None and not isinstance(ids, list):
@@ -194,7 +204,7 @@ class Operations:
         self._answer(connection, seq, {"stats": usage})
 
     def _update(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         limits = message.get("limits")
         if not isinstance(limits, dict):
@@ -209,20 +219,20 @@ class Operations:
         self._answer(connection, seq, {"warnings": self.engine.update(self.engine.get(message.get("id")), checked)})
 
     def _pause(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         paused = message["op"] == names.OP_PAUSE
         self.engine.set_paused(self.engine.get(message.get("id")), paused=paused)
         self._answer(connection, seq, {})
 
     def _subscribe(
-        self, connection: Connection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         connection.subscribed = True
         self._answer(connection, seq, {})
 
     def _version(
-        self, connection: Connection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         engine = self.engine
         self._answer(
@@ -244,12 +254,12 @@ class Operations:
         )
 
     def _shutdown(
-        self, connection: Connection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         engine = self.engine
         alive = engine.alive()
         if alive and not message.get("force"):
-            raise Refused(f"{len(alive)} containers are there; delete them first, or shut down with force")
+            raise SupervisorRefused(f"{len(alive)} containers are there; delete them first, or shut down with force")
         engine.closing = True
         remaining = {container.id for container in alive}
 
@@ -267,7 +277,7 @@ class Operations:
             except RuntimeFailure:
                 one_gone(container.id)
 
-    def _finish_shutdown(self, connection: Connection, seq: int, attempt: int) -> None:
+    def _finish_shutdown(self, connection: ClientConnection, seq: int, attempt: int) -> None:
         left = [name for name in self.engine.cgroups.names() if not self.engine.cgroups.remove(name)]
         if left and attempt < 200:
             self.engine.loop.later(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))

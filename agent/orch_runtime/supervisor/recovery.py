@@ -13,7 +13,7 @@ from orch_runtime.kernel import process
 from orch_runtime.kernel.descriptors import pidfd_open
 from orch_runtime.supervisor.children import Child
 from orch_runtime.supervisor.container import Container, load_container
-from orch_runtime.supervisor.engine import Engine, unix_ms
+from orch_runtime.supervisor.engine import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.handover import END_PREFIX
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _LOOKED_AT = 64
 
 
-def recover(engine: Engine, execs: Execs) -> None:
+def recover(engine: Supervisor, execs: Execs) -> None:
     """Fill the engine's table, apply exits that happened meanwhile, remove what belongs to no container."""
     folder = f"{engine.root}/containers"
     os.makedirs(folder, 0o700, exist_ok=True)
@@ -56,7 +56,7 @@ def recover(engine: Engine, execs: Execs) -> None:
     engine.loop.later(0.0, engine.read_exits)
 
 
-def _adopt(engine: Engine, container: Container, exits: dict[tuple[int, int], tuple[int, int]]) -> None:
+def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int], tuple[int, int]]) -> None:
     container.log = _restore_log(engine, container)
     _restore_input(engine, container)
     ended = exits.get((container.pid, container.start_time))
@@ -82,7 +82,7 @@ def _adopt(engine: Engine, container: Container, exits: dict[tuple[int, int], tu
     _restore_control(engine, container)
 
 
-def _restore_pidfd(engine: Engine, container: Container) -> int:
+def _restore_pidfd(engine: Supervisor, container: Container) -> int:
     """Take back the handle by which the end of a container is told whose keeper has died, or open a new one.
 
     Returns -1 if there is none any more.
@@ -100,7 +100,7 @@ def _restore_pidfd(engine: Engine, container: Container) -> int:
     return -1
 
 
-def _restore_control(engine: Engine, container: Container) -> None:
+def _restore_control(engine: Supervisor, container: Container) -> None:
     """Take back the channel of a created container; send a start that may not have been sent."""
     restored = engine.store.restored.pop(f"control:{container.id}", None)
     if restored is None:
@@ -126,7 +126,7 @@ def _restore_control(engine: Engine, container: Container) -> None:
     engine.loop.watch(channel.fileno(), on_ready)
 
 
-def _restore_log(engine: Engine, container: Container) -> LogPump | None:
+def _restore_log(engine: Supervisor, container: Container) -> LogPump | None:
     descriptors = engine.store.restored.pop(f"log:{container.id}", None)
     if descriptors is None:
         descriptors = _reopen_pipes(engine, container, container.pipes, os.O_RDONLY)
@@ -136,7 +136,7 @@ def _restore_log(engine: Engine, container: Container) -> LogPump | None:
     return LogPump(engine.loop, engine.scratch, descriptors, container.log_options, has_terminal=container.has_terminal)
 
 
-def _restore_input(engine: Engine, container: Container) -> None:
+def _restore_input(engine: Supervisor, container: Container) -> None:
     """Take back the other end of the container's input; that of a terminal is found nowhere but where it was held."""
     held = engine.store.restored.pop(f"input:{container.id}", None)
     if held is None:
@@ -149,7 +149,7 @@ def _restore_input(engine: Engine, container: Container) -> None:
         container.log.follow_terminal(held[0])
 
 
-def _reopen_pipes(engine: Engine, container: Container, inodes: list[int], mode: int) -> list[int]:
+def _reopen_pipes(engine: Supervisor, container: Container, inodes: list[int], mode: int) -> list[int]:
     """Find pipes by their inodes through the container's processes, when the keeper that held them is gone too.
 
     Its first process may have none: that of `init: true` closes its own.
@@ -194,7 +194,7 @@ def _told_by(pidfd: int) -> int | None:
     return None if status is None else os.waitstatus_to_exitcode(status)
 
 
-def _watch_orphan(engine: Engine, container: Container) -> None:
+def _watch_orphan(engine: Supervisor, container: Container) -> None:
     """Watch a container whose keeper died: no journal will tell its end, but its pidfd can (Linux 6.15)."""
     pidfd = container.pidfd
     container.is_orphan = True
@@ -207,7 +207,7 @@ def _watch_orphan(engine: Engine, container: Container) -> None:
     engine.loop.watch(pidfd, on_end)
 
 
-def _drop_stale(engine: Engine) -> None:
+def _drop_stale(engine: Supervisor) -> None:
     for name, descriptors in engine.store.restored.items():
         for fd in descriptors:
             os.close(fd)
@@ -215,7 +215,7 @@ def _drop_stale(engine: Engine) -> None:
     engine.store.restored.clear()
 
 
-def _sweep_groups(engine: Engine) -> None:
+def _sweep_groups(engine: Supervisor) -> None:
     known = {container.cgroup for container in engine.alive()}
     for name in engine.cgroups.names():
         if name not in known:

@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 
     from orch_runtime.supervisor.loop import Loop
 
-    Handler = Callable[["Connection", int, dict[str, object], bytes, list[int]], None]
+    Handler = Callable[["ClientConnection", int, dict[str, object], bytes, list[int]], None]
 
 MAX_CONNECTIONS = 256
 MAX_WAITING = 8192
 
 
-class Connection:
+class ClientConnection:
     """One client."""
 
-    def __init__(self, server: Server, sock: socket.socket) -> None:
+    def __init__(self, server: SupervisorServer, sock: socket.socket) -> None:
         self._server = server
         self._socket = sock
         self._waiting: list[bytes] = []
@@ -110,13 +110,13 @@ class Connection:
                 callback()
 
 
-class Server:
+class SupervisorServer:
     """Accepts connections and hands requests to their handlers."""
 
     def __init__(self, loop: Loop, listener: socket.socket, handlers: dict[str, Handler]) -> None:
         self.loop = loop
         self.buffer = bytearray(names.MAX_MESSAGE_BYTES)
-        self.connections: set[Connection] = set()
+        self.connections: set[ClientConnection] = set()
         self._listener = listener
         self._handlers = handlers
         listener.setblocking(False)
@@ -137,9 +137,9 @@ class Server:
             log(WARNING, f"supervisor: refused a connection: there are {MAX_CONNECTIONS}")
             sock.close()
             return
-        self.connections.add(Connection(self, sock))
+        self.connections.add(ClientConnection(self, sock))
 
-    def handle(self, connection: Connection, raw: bytes, descriptors: list[int], *, truncated: bool) -> None:
+    def handle(self, connection: ClientConnection, raw: bytes, descriptors: list[int], *, truncated: bool) -> None:
         """Answer one request, now or later."""
         seq = -1
         try:
@@ -153,7 +153,7 @@ class Server:
             for fd in descriptors:
                 os.close(fd)
 
-    def fail(self, connection: Connection, seq: int, error: Exception) -> None:
+    def fail(self, connection: ClientConnection, seq: int, error: Exception) -> None:
         """Answer with an error; one that is not ours is a defect and is logged."""
         if isinstance(error, RuntimeFailure):
             content = {**error.details(), "kind": error.kind, "message": str(error)}
@@ -181,7 +181,7 @@ def _parse(raw: bytes, *, truncated: bool) -> dict[str, Any]:
     return message
 
 
-def _unknown(_connection: Connection, _seq: int, message: dict[str, object], _raw: bytes, fds: list[int]) -> None:
+def _unknown(_connection: ClientConnection, _seq: int, message: dict[str, object], _raw: bytes, fds: list[int]) -> None:
     for fd in fds:
         os.close(fd)
     raise ProtocolFailure(f"unknown operation {message.get('op')!r}")

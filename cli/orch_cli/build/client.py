@@ -9,7 +9,7 @@ from orch_cli.build.listing import list_folder, read_ignore_rules
 from orch_cli.build.request import is_remote
 from orch_cli.errors import CliError
 from orch_model.build import session as protocol
-from orch_model.build.session import Session, SessionBroken
+from orch_model.build.session import BuildSession, SessionBroken
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
             """Called when the build is over, also by an error."""
 
 
-def build(session: Session, wished: Build, progress: Progress | None) -> str:
+def build(session: BuildSession, wished: Build, progress: Progress | None) -> str:
     """Has an image built; returns its id.
 
     Args:
@@ -48,7 +48,7 @@ def build(session: Session, wished: Build, progress: Progress | None) -> str:
     return _build(session, wished, progress)
 
 
-def _build(session: Session, wished: Build, progress: Progress | None) -> str:
+def _build(session: BuildSession, wished: Build, progress: Progress | None) -> str:
     wish = {"version": protocol.VERSION, **wished.wish(progress=progress is not None)}
     folders = {"": wished.context, **wished.folders}
     listings = _list_folders(folders, wished.dockerfile_path, str(wish["dockerfile"]))
@@ -122,7 +122,7 @@ def _image_id(result: object) -> str:
     raise SessionBroken("the node sent an invalid image ID")
 
 
-def _send_file(session: Session, folder: str, entry: Entry) -> None:
+def _send_file(session: BuildSession, folder: str, entry: Entry) -> None:
     path = f"{folder}/{entry[0]}"
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)

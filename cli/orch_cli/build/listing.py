@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 IGNORE_FILE = ".dockerignore"
 _IGNORE_BYTES = 1024 * 1024
+#: A file that changed so short ago may change again without its times telling: it is sent again next time.
 _TOO_NEW_NS = 2_000_000_000
-"""A file that changed so short ago may change again without its times telling: it is sent again next time."""
 
 
 def read_ignore_rules(folder: str, dockerfile: str) -> IgnoreRules | None:

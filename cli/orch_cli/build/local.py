@@ -11,7 +11,7 @@ from _socket import (  # what `socket` is made of: the module itself takes longe
 
 from orch_cli.build.client import build
 from orch_cli.local_socket import plain_socket
-from orch_model.build.session import SOCKET_NAME, Session
+from orch_model.build.session import SOCKET_NAME, BuildSession
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,6 +36,6 @@ def connect(host: str) -> socket | None:
 def build_here(connection: socket, wished: Build, progress: Progress | None) -> str:
     """Builds on this host's node; see `client.build`."""
     try:
-        return build(Session(connection), wished, progress)
+        return build(BuildSession(connection), wished, progress)
     finally:
         connection.close()

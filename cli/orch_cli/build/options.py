@@ -47,7 +47,7 @@ OPTIONS: tuple[tuple[tuple[str, ...], str, str, str, tuple[str, ...]], ...] = (
 )
 
 
-class Arguments(_Namespace):
+class BuildArguments(_Namespace):
     """The options' values as attributes, as argparse gives them: its Namespace without argparse."""
 
     path = "."
@@ -71,9 +71,9 @@ def _attribute(flags: tuple[str, ...]) -> str:
     return flags[-1][2:].replace("-", "_")
 
 
-def read_quickly(words: Sequence[str]) -> Arguments | None:
+def read_quickly(words: Sequence[str]) -> BuildArguments | None:
     """The arguments; None where argparse shall have its say: something is unknown, missing or asks for help."""
-    result = Arguments()
+    result = BuildArguments()
     known = {flag: option for option in OPTIONS for flag in option[0]}
     for flags, kind, *_ in OPTIONS:
         setattr(result, _attribute(flags), [] if kind == LIST else kind == TEXT and "")

@@ -8,12 +8,12 @@ from orch_cli.output.escaping import strip_sequences
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_cli.build.terminal import TerminalProgress
+    from orch_cli.build.terminal import TerminalBuildProgress
 
 STYLES = ("auto", "plain", "tty", "quiet")
 
 
-class PlainProgress:
+class PlainBuildProgress:
     """One line for each event, on standard error."""
 
     def show(self, event: list[object]) -> None:
@@ -24,15 +24,15 @@ class PlainProgress:
         """Nothing is left to say."""
 
 
-def make_progress(style: str) -> PlainProgress | TerminalProgress | None:
+def make_progress(style: str) -> PlainBuildProgress | TerminalBuildProgress | None:
     """The progress for ``--progress``; ``auto`` is ``tty`` on a terminal, else ``plain``; None for ``quiet``."""
     if style == "quiet":
         return None
     if style == "tty" or (style != "plain" and sys.stderr.isatty()):
-        from orch_cli.build.terminal import TerminalProgress
+        from orch_cli.build.terminal import TerminalBuildProgress
 
-        return TerminalProgress(sys.stderr)
-    return PlainProgress()
+        return TerminalBuildProgress(sys.stderr)
+    return PlainBuildProgress()
 
 
 def plain_line(event: list[object]) -> str:

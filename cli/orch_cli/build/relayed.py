@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from orch_cli.build.client import build
 from orch_cli.connection import calling
 from orch_cli.errors import CliError
-from orch_model.build.session import Session, SessionBroken
+from orch_model.build.session import BuildSession, SessionBroken
 from orch_proto import defaults
 from orch_proto.control_pb2 import SendToNodeRequest, SendToNodeStart
 from orch_proto.node_pb2 import ImageBuildCall, RelayCall, RelayInput
@@ -38,7 +38,7 @@ async def build_through_manager(stub: ControlAsyncStub, wished: Build, node: str
 
     def talk() -> str:
         with ours:
-            return build(Session(ours), wished, progress)
+            return build(BuildSession(ours), wished, progress)
 
     talking = asyncio.create_task(asyncio.to_thread(talk))
     passing = asyncio.create_task(_pass(stub, theirs, node, doing))

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 
+#: Begins the name of an image where a folder could stand (as for docker buildx).
 IMAGE = "docker-image://"
-"""Begins the name of an image where a folder could stand (as for docker buildx)."""
 
 #: Values for ARG; labels; the stage to stop at; of RUN without --network; refused unless it is the node's own; do every
 #: step again, or those of some stages; images whose steps need not be done again; ask registries for images that are

@@ -10,7 +10,7 @@ from _socket import AF_UNIX, SHUT_RDWR, SOCK_STREAM, socket
 from orch_cli.build.request import read_bytes
 from orch_cli.errors import UsageError
 from orch_model.build import session as protocol
-from orch_model.build.session import Session, SessionBroken
+from orch_model.build.session import BuildSession, SessionBroken
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Agents:
         sockets: of the agents, by id.
     """
 
-    def __init__(self, session: Session, sockets: Mapping[str, str]) -> None:
+    def __init__(self, session: BuildSession, sockets: Mapping[str, str]) -> None:
         self._session = session
         self._sockets = sockets
         self._open: dict[bytes, socket] = {}

@@ -12,13 +12,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import TextIO
 
+#: Of a step that runs.
 _OUTPUT_LINES = 6
-"""Of a step that runs."""
+#: Of a step that failed, shown at the end.
 _FAILED_LINES = 20
-"""Of a step that failed, shown at the end."""
 _REDRAW_S = 0.1
+#: Characters may be wider than one column: a line that wrapped would put all below it out of place.
 _WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
-"""Characters may be wider than one column: a line that wrapped would put all below it out of place."""
 
 
 class _Step:
@@ -36,7 +36,7 @@ class _Step:
         return f"{text:<{max(width - len(seconds), 1)}}{seconds}"
 
 
-class TerminalProgress:
+class TerminalBuildProgress:
     """Takes a build's events; redraws now and then, so that seconds go on while nothing happens.
 
     Args:

@@ -107,7 +107,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.stack.deploy import parse_timeout_s
     from orch_cli.connection import calling, control
     from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_model.modes import wanted_tasks
+    from orch_model.modes import desired_tasks
     from orch_proto.control_pb2 import ScaleServicesRequest, ServiceScale
 
     scales = parse_scales(arguments.scales)
@@ -120,7 +120,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
         with calling(f"scale {', '.join(scales)}"):
             answer = await stub.ScaleServices(request, timeout=CALL_TIMEOUT_S)
         for service in answer.services:
-            print(f"{service.spec.annotations.name} scaled to {wanted_tasks(service)}")
+            print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}")
         sys.stdout.flush()
         return EXIT_OK if arguments.detach else await _wait(stub, list(answer.services), timeout_s, started)
 
@@ -128,7 +128,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
 async def _wait(
     stub: ControlAsyncStub, services: list[Service], timeout_s: float, started: float, *, going_back: bool = False
 ) -> int:
-    from orch_cli.deploy.convergence import Verdict
+    from orch_cli.deploy.convergence import ServiceConvergence
     from orch_cli.deploy.progress import make_progress
     from orch_cli.deploy.wait import wait_converged
     from orch_cli.queries import note
@@ -145,11 +145,14 @@ async def _wait(
         return EXIT_OK
     if outcome.warning:
         note(outcome.warning)
-    is_back = {item.verdict for item in outcome.services} <= {Verdict.CONVERGED, Verdict.ROLLED_BACK}
+    is_back = {item.verdict for item in outcome.services} <= {
+        ServiceConvergence.CONVERGED,
+        ServiceConvergence.ROLLED_BACK,
+    }
     if going_back and outcome.services and is_back:
         return EXIT_OK
     if outcome.status != EXIT_OK:
-        bad = [item for item in outcome.services if item.verdict is not Verdict.CONVERGED]
+        bad = [item for item in outcome.services if item.verdict is not ServiceConvergence.CONVERGED]
         reasons = "; ".join(f"{item.name}: {item.reason or item.verdict.value}" for item in bad)
         late = {EXIT_NOT_IN_TIME: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
         what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not change as asked')}"

@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_cli.output.tasks import state_word, task_name
 from orch_model.job_runs import SlotState, current_run
-from orch_model.modes import Slot, is_global, is_job, slot_of, wanted_tasks
+from orch_model.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 
@@ -21,7 +21,7 @@ NO_NODE = "no suitable node"
 _NO_ELIGIBLE_NODE = "no node takes tasks and meets its constraints"
 
 
-class Verdict(enum.Enum):
+class ServiceConvergence(enum.Enum):
     """Where one service stands."""
 
     CONVERGED = "converged"
@@ -56,7 +56,7 @@ class ServiceProgress:
     wanted: int
     running: int
     restarts: int
-    verdict: Verdict
+    verdict: ServiceConvergence
     reason: str = ""
     failing_task: str = ""
     endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
@@ -71,26 +71,26 @@ class ServiceProgress:
     @property
     def state(self) -> str:
         """The verdict as a word for the user."""
-        if self.unfinished and self.verdict is Verdict.CONVERGED:
+        if self.unfinished and self.verdict is ServiceConvergence.CONVERGED:
             return "still running"
-        return "completed" if self.completed and self.verdict is Verdict.CONVERGED else self.verdict.value
+        return "completed" if self.completed and self.verdict is ServiceConvergence.CONVERGED else self.verdict.value
 
 
 _BY_UPDATE: Final = {
-    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: Verdict.ROLLED_BACK,
-    UpdateState.UPDATE_STATE_PAUSED: Verdict.PAUSED,
-    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: Verdict.PAUSED,
-    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: Verdict.ROLLING_BACK,
+    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
+    UpdateState.UPDATE_STATE_PAUSED: ServiceConvergence.PAUSED,
+    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: ServiceConvergence.PAUSED,
+    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: ServiceConvergence.ROLLING_BACK,
 }
 
 
 _MAY_END: Final = (RestartCondition.RESTART_CONDITION_NONE, RestartCondition.RESTART_CONDITION_ON_FAILURE)
 _GOING_NOWHERE: Final = {
-    Verdict.FAILED,
-    Verdict.HELD_UP,
-    Verdict.PAUSED,
-    Verdict.ROLLED_BACK,
-    Verdict.UNPLACED,
+    ServiceConvergence.FAILED,
+    ServiceConvergence.HELD_UP,
+    ServiceConvergence.PAUSED,
+    ServiceConvergence.ROLLED_BACK,
+    ServiceConvergence.UNPLACED,
 }
 
 
@@ -125,7 +125,7 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
         task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state == TaskState.TASK_STATE_RUNNING
         for task in current
     )
-    counted = wanted_tasks(service)
+    counted = desired_tasks(service)
     wanted = counted or 0
     done, given_up = _left_alone(service, live, ended)
     reason, failing = _worst(service, live, ended)
@@ -138,7 +138,7 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
         wanted=wanted,
         running=running,
         restarts=sum(task.restart_count for task in current),
-        verdict=Verdict.WORKING
+        verdict=ServiceConvergence.WORKING
         if counted is None
         else _verdict(service, live, current, running, wanted, done=len(done), given_up=len(given_up)),
         reason=reason,
@@ -153,14 +153,14 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     active = [slot.task for slot in run if slot.state is SlotState.ACTIVE]
     failed = [slot.task for slot in run if slot.state is SlotState.FAILED]
     completed = sum(slot.state is SlotState.COMPLETED for slot in run)
-    wanted = wanted_tasks(service)
-    verdict = Verdict.WORKING
+    wanted = desired_tasks(service)
+    verdict = ServiceConvergence.WORKING
     if service.waits_for:
-        verdict = Verdict.WAITING
+        verdict = ServiceConvergence.WAITING
     elif active and all(is_unplaced(task) for task in active):
-        verdict = Verdict.UNPLACED
+        verdict = ServiceConvergence.UNPLACED
     elif not active and wanted is not None and completed + len(failed) >= wanted:
-        verdict = Verdict.FAILED if failed else Verdict.CONVERGED
+        verdict = ServiceConvergence.FAILED if failed else ServiceConvergence.CONVERGED
     attempts = [task for slot in run for task in slot.attempts]
     reason, failing = _permanent_failure(failed) if failed else _worst(service, active, attempts)
     return ServiceProgress(
@@ -215,24 +215,28 @@ def _verdict(
     *,
     done: int,
     given_up: int,
-) -> Verdict:
+) -> ServiceConvergence:
     state = service.update_status.state
     if state in _BY_UPDATE:
         down = [task for task in live if task.status.state != TaskState.TASK_STATE_RUNNING]
         is_broken = given_up or any(task.restart_count or is_unplaced(task) for task in down)
-        return Verdict.FAILED if is_broken and _BY_UPDATE[state] is Verdict.ROLLED_BACK else _BY_UPDATE[state]
+        return (
+            ServiceConvergence.FAILED
+            if is_broken and _BY_UPDATE[state] is ServiceConvergence.ROLLED_BACK
+            else _BY_UPDATE[state]
+        )
     if service.waits_for:
-        return Verdict.WAITING
+        return ServiceConvergence.WAITING
     missing = [task for task in live if task.status.state < TaskState.TASK_STATE_RUNNING]
     is_monitored = state == UpdateState.UPDATE_STATE_UPDATING and not (live and all(map(_is_verified, live)))
     settled = len(live) == len(current) == running and not is_monitored
     if settled and running <= wanted <= running + done:
-        return Verdict.CONVERGED
+        return ServiceConvergence.CONVERGED
     if settled and given_up and running <= wanted <= running + done + given_up:
-        return Verdict.FAILED
+        return ServiceConvergence.FAILED
     if missing and all(is_unplaced(task) for task in missing) and len(live) >= wanted:
-        return Verdict.UNPLACED
-    return Verdict.WORKING
+        return ServiceConvergence.UNPLACED
+    return ServiceConvergence.WORKING
 
 
 def _is_verified(task: Task) -> bool:
@@ -322,9 +326,11 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
             # A program that is started again whenever it has ended is never done.
             if other is None or not ends or by_name[each.service].spec.task.restart.condition not in _MAY_END:
                 continue
-            if other.verdict is Verdict.CONVERGED and other.running:
-                found[each.service] = replace(other, verdict=Verdict.WORKING, reason="others wait for its end")
-    waiting = {name for name, progress in found.items() if progress.verdict is Verdict.WAITING}
+            if other.verdict is ServiceConvergence.CONVERGED and other.running:
+                found[each.service] = replace(
+                    other, verdict=ServiceConvergence.WORKING, reason="others wait for its end"
+                )
+    waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
     while held_up := {
         name
         for name in waiting
@@ -334,6 +340,6 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
         )
     }:
         for name in held_up:
-            found[name] = replace(found[name], verdict=Verdict.HELD_UP)
+            found[name] = replace(found[name], verdict=ServiceConvergence.HELD_UP)
         waiting -= held_up  # who waits for these is held up as well
     return list(found.values())

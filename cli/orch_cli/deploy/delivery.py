@@ -30,8 +30,8 @@ class Delivered:
 
     had_it: tuple[str, ...]
     got_it: tuple[str, ...]
+    #: With the reason.
     failed: tuple[tuple[str, str], ...]
-    """With the reason."""
 
 
 async def deliver_image(

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from orch_cli.deploy.convergence import (
+    ServiceConvergence,
     ServiceProgress,
-    Verdict,
     apply_dependencies,
     evaluate_services,
     is_current,
@@ -100,20 +100,23 @@ class TaskMonitor:
             name = service.spec.annotations.name
             own = [task for task in tasks.get(service.id, ()) if is_current(task, service)]
             self._note_running(own, now_s, now_unix_s)
-            if name not in found or found[name].verdict not in (Verdict.CONVERGED, Verdict.WORKING):
+            if name not in found or found[name].verdict not in (
+                ServiceConvergence.CONVERGED,
+                ServiceConvergence.WORKING,
+            ):
                 continue
             left_s = {task.id: self._left_s(task, service, now_s) for task in own}
             unstable = [task for task in own if task.desired_state <= TASK_STATE_RUNNING and left_s[task.id] > 0]
             self._monitored.update(task.id for task in unstable)
-            if unstable and not is_job(service) and found[name].verdict is Verdict.CONVERGED:
+            if unstable and not is_job(service) and found[name].verdict is ServiceConvergence.CONVERGED:
                 goal = "finish or stay up" if may_be_one_shot(service) else "stay up"
                 reason = f"checking that new tasks {goal} for {_period_s(service):g} s"
-                found[name] = replace(found[name], verdict=Verdict.WORKING, reason=reason)
+                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
             elif not unstable and may_be_one_shot(service) and any(map(self._is_unfinished, own)):
                 found[name] = replace(found[name], unfinished=True)
             if restarts := _restarts(own, unstable):
                 restarting.append((service, restarts))
-            elif found[name].verdict is Verdict.WORKING:
+            elif found[name].verdict is ServiceConvergence.WORKING:
                 others_starting = True
         for service, restarts in restarting:
             name = service.spec.annotations.name
@@ -149,13 +152,15 @@ class TaskMonitor:
             restarts = [each for each in restarts if each.is_job_crash_loop]
         crashes = [each for each in restarts if not each.is_periodic]
         if restarts and not crashes and len(restarts) >= progress.wanted:
-            return replace(progress, verdict=Verdict.CONVERGED, reason="")
+            return replace(progress, verdict=ServiceConvergence.CONVERGED, reason="")
         for crash in crashes:
             repeated = crash.ended.restart_count > 0 and crash.ended.id not in self._tolerated
             too_late = crash.delay_ms > self._tolerated.get(crash.ended.id, defaults.DEPLOY_RESTART_WAIT_MS)
             # The first failure in an update is left to its failure action.
             if repeated or (too_late and not is_updating):
-                return replace(progress, verdict=Verdict.FAILED, reason=crash.reason, failing_task=crash.ended.id)
+                return replace(
+                    progress, verdict=ServiceConvergence.FAILED, reason=crash.reason, failing_task=crash.ended.id
+                )
         return progress
 
 

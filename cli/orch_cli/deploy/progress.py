@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol, TextIO
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.pulls import TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
 from orch_cli.output.listing import cut
@@ -25,7 +25,7 @@ Transfers = Mapping[str, TaskTransfer]
 _NO_TRANSFERS: Final[Transfers] = {}
 
 
-class Progress(Protocol):
+class DeployProgress(Protocol):
     """Takes the state of all services each time it changed."""
 
     def update(
@@ -40,7 +40,7 @@ class Progress(Protocol):
         """Leaves the terminal in order."""
 
 
-def make_progress(style: str, stack: str, stream: TextIO) -> Progress:
+def make_progress(style: str, stack: str, stream: TextIO) -> DeployProgress:
     """The progress for ``--progress``; ``auto`` is ``tty`` on a terminal, else ``plain``."""
     if style == "auto":
         style = "tty" if stream.isatty() else "plain"
@@ -73,7 +73,7 @@ def _word(service: ServiceProgress, transfers: Transfers) -> str:
         return f"{pull.node}: {describe_transfer(pull.transfer)}"
     if service.completed is not None and service.wanted:
         return service.reason or (f"{service.running} running" if service.running else service.state)
-    if service.verdict is Verdict.CONVERGED:
+    if service.verdict is ServiceConvergence.CONVERGED:
         return "running" if service.wanted else service.reason or "nothing wanted"
     return service.reason or ("updating" if service.running == service.wanted else service.verdict.value)
 
@@ -96,7 +96,9 @@ class PlainProgress:
             pull = transfers.get(service.name)
             state = (service.achieved, service.wanted, service.restarts, phase_name(pull.transfer) if pull else word)
             is_due = elapsed_s - self._shown_at_s.get(service.name, 0.0) >= (LOG_INTERVAL_S if pull else _REPEAT_S)
-            if self._shown.get(service.name) != state or (is_due and service.verdict is not Verdict.CONVERGED):
+            if self._shown.get(service.name) != state or (
+                is_due and service.verdict is not ServiceConvergence.CONVERGED
+            ):
                 self._shown_at_s[service.name] = elapsed_s
                 self._shown[service.name] = state
                 stamp = time.strftime("%H:%M:%S")
@@ -180,7 +182,7 @@ class TerminalProgress:
         """Draws all services; more than fit the screen are counted in the last line."""
         size = shutil.get_terminal_size()
         shown = (
-            sorted(services, key=lambda service: service.verdict is Verdict.CONVERGED)
+            sorted(services, key=lambda service: service.verdict is ServiceConvergence.CONVERGED)
             if len(services) >= size.lines
             else services
         )
@@ -200,9 +202,9 @@ class TerminalProgress:
         filled = _BAR if not service.wanted else min(_BAR, service.achieved * _BAR // service.wanted)
         mark = (
             "✔"
-            if service.verdict is Verdict.CONVERGED
+            if service.verdict is ServiceConvergence.CONVERGED
             else "✘"
-            if service.verdict in (Verdict.FAILED, Verdict.PAUSED, Verdict.ROLLED_BACK)
+            if service.verdict in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK)
             else "·"
         )
         # The figures of a download need the room of the bar.

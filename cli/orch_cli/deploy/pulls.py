@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import calling
-from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_model.image_mounts import all_images
 from orch_proto.control_pb2 import CallNodesRequest, NodeAnswer
 from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
@@ -58,7 +58,7 @@ class PullTracker:
 
     def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
         """Returns the download with the most bytes left for each service that has no failure to show, by name."""
-        names = {one.name for one in services if one.verdict is Verdict.WORKING and not one.failing_task}
+        names = {one.name for one in services if one.verdict is ServiceConvergence.WORKING and not one.failing_task}
         found = []
         for task in self._preparing():
             if task.service_name in names and (answer := self._answers.get(task.node_id)):

@@ -10,9 +10,9 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.monitor import TaskMonitor
-from orch_cli.deploy.progress import Progress
+from orch_cli.deploy.progress import DeployProgress
 from orch_cli.deploy.pulls import PullTracker
 from orch_cli.deploy.watch import StackState, follow, read_current
 from orch_cli.errors import EXIT_ERROR, EXIT_NOT_IN_TIME, EXIT_OK, EXIT_ROLLED_BACK, EXIT_UNPLACEABLE
@@ -30,7 +30,7 @@ SETTLE_S: Final = 3.0  # a node may be about to come back, or a task about to en
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class WaitResult:
     """How the wait ended: the exit status, the last state of the services, and whether the user left."""
 
     status: int
@@ -51,24 +51,29 @@ class Outcome:
 def judge(services: Sequence[ServiceProgress]) -> int | None:
     """The exit status that a state calls for; None: go on. What only waits for a node is judged by time."""
     verdicts = {service.verdict for service in services}
-    if verdicts <= {Verdict.CONVERGED}:
+    if verdicts <= {ServiceConvergence.CONVERGED}:
         return EXIT_OK
-    verdicts.discard(Verdict.HELD_UP)  # as good as what it waits for
-    if not verdicts <= {Verdict.CONVERGED, Verdict.FAILED, Verdict.PAUSED, Verdict.ROLLED_BACK}:
+    verdicts.discard(ServiceConvergence.HELD_UP)  # as good as what it waits for
+    if not verdicts <= {
+        ServiceConvergence.CONVERGED,
+        ServiceConvergence.FAILED,
+        ServiceConvergence.PAUSED,
+        ServiceConvergence.ROLLED_BACK,
+    }:
         return None
-    return EXIT_ERROR if Verdict.FAILED in verdicts else EXIT_ROLLED_BACK
+    return EXIT_ERROR if ServiceConvergence.FAILED in verdicts else EXIT_ROLLED_BACK
 
 
 def is_stuck(services: Sequence[ServiceProgress]) -> bool:
     """Whether all that is missing waits for a node."""
     verdicts = {service.verdict for service in services}
-    return Verdict.UNPLACED in verdicts and verdicts <= {
-        Verdict.CONVERGED,
-        Verdict.FAILED,
-        Verdict.HELD_UP,
-        Verdict.UNPLACED,
-        Verdict.PAUSED,
-        Verdict.ROLLED_BACK,
+    return ServiceConvergence.UNPLACED in verdicts and verdicts <= {
+        ServiceConvergence.CONVERGED,
+        ServiceConvergence.FAILED,
+        ServiceConvergence.HELD_UP,
+        ServiceConvergence.UNPLACED,
+        ServiceConvergence.PAUSED,
+        ServiceConvergence.ROLLED_BACK,
     }
 
 
@@ -78,10 +83,10 @@ async def wait_converged(
     filters: Sequence[Filter],
     *,
     names: frozenset[str],
-    progress: Progress,
+    progress: DeployProgress,
     timeout_s: float,
     started: float,
-) -> Outcome:
+) -> WaitResult:
     """Watches a stack until it has converged, failed, or the time is over.
 
     Args:
@@ -117,7 +122,7 @@ async def wait_converged(
         await asyncio.wait({watcher, leaver}, return_when=asyncio.FIRST_COMPLETED)
         if watcher.done():
             return watcher.result()
-        return Outcome(EXIT_OK, [], time.monotonic() - started, detached=True)
+        return WaitResult(EXIT_OK, [], time.monotonic() - started, detached=True)
     finally:
         with suppress(NotImplementedError, RuntimeError):
             loop.remove_signal_handler(signal.SIGINT)
@@ -163,7 +168,7 @@ async def _watch(
     show: Callable[[Sequence[ServiceProgress]], None],
     started: float,
     deadline: float,
-) -> Outcome:
+) -> WaitResult:
     services: list[ServiceProgress] = []
     monitor = TaskMonitor()
     moving_at = time.monotonic()
@@ -184,5 +189,5 @@ async def _watch(
                 continue
             confirmed = _services(current, names, started, monitor)
             if judge(confirmed) == judge(services) and is_stuck(confirmed) == is_stuck(services):
-                return Outcome(status, services, now - started)
-    return Outcome(EXIT_NOT_IN_TIME, services, time.monotonic() - started)
+                return WaitResult(status, services, now - started)
+    return WaitResult(EXIT_NOT_IN_TIME, services, time.monotonic() - started)

@@ -10,13 +10,13 @@ from typing import Final
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeComplaint, PeerProbe
 
+#: How far a clock may be off before somebody is told; certificates and the order of log lines depend on clocks.
 _CLOCK_MS: Final = 1000
-"""How far a clock may be off before somebody is told; certificates and the order of log lines depend on clocks."""
 _NAMED_WAYS: Final = 4
+#: What nodes say of a way on which no larger ping is answered.
 _SMALL_PING_BYTES: Final = 96
-"""What nodes say of a way on which no larger ping is answered."""
+#: Two nodes, by hostname.
 Way = frozenset[str]
-"""Two nodes, by hostname."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,25 +33,22 @@ class Finding:
 
 @dataclass(slots=True)
 class Examination:
-    """What an examination gathered.
+    """What an examination gathered."""
 
-    Attributes:
-        nodes: those that were to take part.
-        opened: what nodes said of themselves, by node id.
-        probed: what they found of each other, by node id.
-        refused: why a node that answers took no part, by node id.
-        unhealthy: why a connected node cannot start tasks, by node id.
-        data_path_port: UDP port of overlays.
-        clocks: clocks of nodes in Unix milliseconds, by node id, read within ``clocks_took_ms``.
-    """
-
+    #: Those that were to take part.
     nodes: Sequence[ExaminedNode]
+    #: What nodes said of themselves, by node id.
     opened: dict[str, NetworkExamineResult] = field(default_factory=dict)
+    #: What they found of each other, by node id.
     probed: dict[str, NetworkExamineResult] = field(default_factory=dict)
+    #: Why a node that answers took no part, by node id.
     refused: dict[str, str] = field(default_factory=dict)
+    #: Why a connected node cannot start tasks, by node id.
     unhealthy: dict[str, str] = field(default_factory=dict)
+    #: Clocks of nodes in Unix milliseconds, by node id, read within ``clocks_took_ms``.
     clocks: dict[str, int] = field(default_factory=dict)
     clocks_took_ms: int = 0
+    #: UDP port of overlays.
     data_path_port: int = defaults.DATA_PATH_PORT
 
     def name(self, node_id: str) -> str:

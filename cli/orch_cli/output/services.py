@@ -8,7 +8,7 @@ from typing import Final
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.job_runs import SlotState, count_slots
-from orch_model.modes import is_job, wanted_tasks
+from orch_model.modes import desired_tasks, is_job
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -43,9 +43,9 @@ def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
     if is_job(service):
         counts = count_slots(service, tasks)
         failed = f", {counts[SlotState.FAILED]} failed" if counts[SlotState.FAILED] else ""
-        completed = f"{counts[SlotState.COMPLETED]}/{wanted_tasks(service) or 0} completed"
+        completed = f"{counts[SlotState.COMPLETED]}/{desired_tasks(service) or 0} completed"
         return f"{running}/{counts[SlotState.ACTIVE]} ({completed}{failed}){suffix}"
-    return f"{running}/{wanted_tasks(service) or 0}{suffix}"
+    return f"{running}/{desired_tasks(service) or 0}{suffix}"
 
 
 def service_rows(services: Iterable[Service], tasks: Iterable[Task], *, no_trunc: bool = False) -> list[dict[str, str]]:

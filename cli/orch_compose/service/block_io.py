@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_proto.types_pb2 import BlockDeviceLimit, Limits
 
 #: Keys of ``blkio_config``, with the key of their entries, and the field of a device that they set.
@@ -17,14 +17,14 @@ _BY_DEVICE: Final = {
 }
 
 
-def read_block_io(service: View, limits: Limits) -> None:
+def read_block_io(service: MappingView, limits: Limits) -> None:
     """Notes ``blkio_config`` in the limits of a service's tasks."""
     config = service.view("blkio_config")
     limits.blkio_weight = config.integer("weight", 10, 1000) or 0
     devices: dict[str, BlockDeviceLimit] = {}
     for key, (entry_key, field) in _BY_DEVICE.items():
         for node, path in config.items(key):
-            entry = View(node, path, service.report)
+            entry = MappingView(node, path, service.report)
             device = entry.text("path") or ""
             if not device.startswith("/"):
                 entry.error("path", f"{device!r} is no device", "it is an absolute path on the node", "write /dev/sda")

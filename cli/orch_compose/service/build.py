@@ -9,10 +9,10 @@ from orch_compose.project import Project
 from orch_compose.service.container import read_hosts, read_ulimits
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.short_forms import check_reference
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 
 
-def read_build(view: View, image: str, root: View, project: Project) -> Build | None:
+def read_build(view: MappingView, image: str, root: MappingView, project: Project) -> Build | None:
     """What ``build`` of a service asks for; None where that cannot be told, which is in the report.
 
     Args:
@@ -69,7 +69,7 @@ def read_build(view: View, image: str, root: View, project: Project) -> Build | 
     )
 
 
-def _is_insecure(table: View) -> bool:
+def _is_insecure(table: MappingView) -> bool:
     """Whether steps that ask for it may run without walls: ``privileged``, or the entitlement of docker's builds."""
     entitlements = table.unique_words("entitlements")
     for word in entitlements:
@@ -79,7 +79,7 @@ def _is_insecure(table: View) -> bool:
     return bool(table.boolean("privileged")) or "security.insecure" in entitlements
 
 
-def _build_contexts(table: View, root: View, project: Project) -> dict[str, str]:
+def _build_contexts(table: MappingView, root: MappingView, project: Project) -> dict[str, str]:
     """Further folders and images by name; ``service:NAME`` is the image of another service."""
     result = {}
     for name, value in table.pairs("additional_contexts").items():
@@ -99,7 +99,7 @@ def _build_contexts(table: View, root: View, project: Project) -> dict[str, str]
     return result
 
 
-def _cache_images(table: View) -> list[str]:
+def _cache_images(table: MappingView) -> list[str]:
     """The images among ``cache_from``; other kinds of caches are of other builders."""
     result = []
     for word in table.unique_words("cache_from"):
@@ -111,7 +111,7 @@ def _cache_images(table: View) -> list[str]:
     return [name for name in result if name]
 
 
-def _build_network(table: View) -> str:
+def _build_network(table: MappingView) -> str:
     network = table.text("network") or ""
     if network not in ("", "default", "host", "none"):
         table.warn("network", f"{network!r} is ignored", "steps use the node's network", "use default, host or none")
@@ -119,7 +119,7 @@ def _build_network(table: View) -> str:
     return network
 
 
-def _build_platform(table: View, service: View) -> str:
+def _build_platform(table: MappingView, service: MappingView) -> str:
     platforms = table.unique_words("platforms")
     if len(platforms) > 1:
         built = service.text("platform") or ""
@@ -129,13 +129,13 @@ def _build_platform(table: View, service: View) -> str:
     return platforms[0] if platforms else service.text("platform") or ""
 
 
-def _build_secrets(table: View, project: Project) -> dict[str, bytes]:
+def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:
     """The contents that ``build.secrets`` names, by the id that the Dockerfile uses."""
     result = {}
     for node, path in table.items("secrets"):
         source = target = node.text if isinstance(node, ScalarNode) else ""
         if isinstance(node, MapNode):
-            view = View(node, path, project.report)
+            view = MappingView(node, path, project.report)
             source = view.text("source") or ""
             target = view.text("target") or source
         data = project.secret_data.get(source)

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from orch_compose.syntax.encoding import valid_text
 from orch_compose.syntax.nodes import ListNode, ScalarNode, describe
 from orch_compose.syntax.units import split_command
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_proto.types_pb2 import Hook
 
 
-def read_command(service: View, key: str) -> list[str] | None:
+def read_command(service: MappingView, key: str) -> list[str] | None:
     """Words of a command; None: the image's; empty: none."""
     node = service.get(key)
     if isinstance(node, ListNode):
@@ -40,11 +40,11 @@ def read_command(service: View, key: str) -> list[str] | None:
         return None
 
 
-def read_hooks(service: View, key: str, variables: Mapping[str, str]) -> list[Hook]:
+def read_hooks(service: MappingView, key: str, variables: Mapping[str, str]) -> list[Hook]:
     """Commands that run one after the other; a variable without a value takes the client's."""
     hooks = []
     for node, path in service.items(key):
-        view = View(node, path, service.report)
+        view = MappingView(node, path, service.report)
         command = read_command(view, "command")
         if not command:
             view.error("command", "it is needed", "it says what is run", "add command:")

@@ -25,7 +25,7 @@ from orch_compose.syntax.short_forms import (
     parse_host_address,
     split_extra_host,
 )
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_model.support.decimals import is_decimal
 from orch_model.templates import placeholders
 from orch_model.ulimits import ULIMITS
@@ -87,7 +87,7 @@ _HOSTNAME = re.compile(r"[!-~]{1,64}")
 _ENV_NAME = re.compile(r"[^=\0]+")
 
 
-def read_container(service: View, image: str, project: Project) -> ContainerSpec:
+def read_container(service: MappingView, image: str, project: Project) -> ContainerSpec:
     """The container of a service.
 
     Args:
@@ -146,7 +146,7 @@ def read_container(service: View, image: str, project: Project) -> ContainerSpec
     return spec
 
 
-def _check_placeholders(service: View, spec: ContainerSpec) -> None:
+def _check_placeholders(service: MappingView, spec: ContainerSpec) -> None:
     paths = [path for mount in spec.mounts for path in (mount.source, mount.target)]
     for key, values in (("hostname", [spec.hostname]), ("environment", spec.env), ("volumes", paths)):
         for value in values:
@@ -155,7 +155,7 @@ def _check_placeholders(service: View, spec: ContainerSpec) -> None:
                 service.error(key, f"{unknown[:60]} is no placeholder", f'known are {known}, index .Service.Labels "…"')
 
 
-def _commands(service: View, spec: ContainerSpec) -> None:
+def _commands(service: MappingView, spec: ContainerSpec) -> None:
     entrypoint = read_command(service, "entrypoint")
     if entrypoint is not None:
         spec.entrypoint.extend(entrypoint)
@@ -169,7 +169,7 @@ def _commands(service: View, spec: ContainerSpec) -> None:
 # ---- environment and labels --------------------------------------------------------------------------
 
 
-def _environment(service: View, project: Project) -> list[str]:
+def _environment(service: MappingView, project: Project) -> list[str]:
     """Env files first, then ``environment``; sorted, so that the order in the file never causes an update."""
     own = service.pairs("environment")
     values = {**read_env_files(service, project, own), **own}
@@ -186,7 +186,7 @@ def _environment(service: View, project: Project) -> list[str]:
     return [valid_text(f"{name}={result[name]}", mark, f"{where}.{name}", service.report) for name in sorted(result)]
 
 
-def _container_labels(service: View, project: Project) -> dict[str, str]:
+def _container_labels(service: MappingView, project: Project) -> dict[str, str]:
     labels: dict[str, str] = {}
     for node, path in service.items("label_file"):
         if isinstance(node, ScalarNode):
@@ -206,7 +206,7 @@ def _container_labels(service: View, project: Project) -> dict[str, str]:
 # ---- single attributes -------------------------------------------------------------------------------
 
 
-def _absolute(service: View, key: str) -> str:
+def _absolute(service: MappingView, key: str) -> str:
     text = service.text(key)
     if text is not None and not text.startswith("/"):
         service.error(key, f"{text!r} is no absolute path", "it is a path in the container", f"write /{text}")
@@ -214,14 +214,14 @@ def _absolute(service: View, key: str) -> str:
     return text or ""
 
 
-def _hostname(service: View) -> str:
+def _hostname(service: MappingView) -> str:
     text = service.text("hostname")
     if text is not None and not _HOSTNAME.fullmatch(text) and "{{" not in text:
         service.error("hostname", f"{text!r} cannot be a host name", "at most 64 ASCII characters without spaces")
     return text or ""
 
 
-def _stop_signal(service: View) -> str:
+def _stop_signal(service: MappingView) -> str:
     text = service.text("stop_signal")
     if text is None:
         return ""
@@ -235,7 +235,7 @@ def _stop_signal(service: View) -> str:
     return ""
 
 
-def _capabilities(service: View, key: str) -> list[str]:
+def _capabilities(service: MappingView, key: str) -> list[str]:
     result = []
     for word in service.unique_words(key):
         name = word.upper().removeprefix("CAP_")
@@ -245,7 +245,7 @@ def _capabilities(service: View, key: str) -> list[str]:
     return list(dict.fromkeys(result))
 
 
-def _sysctls(service: View) -> dict[str, str]:
+def _sysctls(service: MappingView) -> dict[str, str]:
     result = {}
     for name, value in service.pairs("sysctls").items():
         if not _SYSCTL.fullmatch(name) or value is None:
@@ -261,7 +261,7 @@ def _sysctls(service: View) -> dict[str, str]:
     return result
 
 
-def read_ulimits(service: View) -> list[Ulimit]:
+def read_ulimits(service: MappingView) -> list[Ulimit]:
     """The resource limits of a service or build."""
     result = []
     table = service.view("ulimits")
@@ -282,7 +282,7 @@ def read_ulimits(service: View) -> list[Ulimit]:
     return result
 
 
-def _pull_policy(service: View) -> str:
+def _pull_policy(service: MappingView) -> str:
     text = service.text("pull_policy")
     if text in (None, "always", "missing", "if_not_present", "never", "build"):
         return text or ""
@@ -295,7 +295,7 @@ def _pull_policy(service: View) -> str:
     return ""
 
 
-def _privileges(service: View, project: Project) -> Privileges | None:
+def _privileges(service: MappingView, project: Project) -> Privileges | None:
     """What ``privileged`` and ``security_opt`` ask for."""
     result = Privileges(privileged=service.boolean("privileged") or False, allow_new_privileges=True)
     for word in service.unique_words("security_opt"):
@@ -327,7 +327,7 @@ def _privileges(service: View, project: Project) -> Privileges | None:
     return result if result.ByteSize() else None
 
 
-def _seccomp_profile(service: View, name: str, project: Project) -> str:
+def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
     """The text of a profile, without its blanks; what is wrong in its rules is told by the node."""
     full = project.path(name) if name else ""
     try:
@@ -351,7 +351,7 @@ def _seccomp_profile(service: View, name: str, project: Project) -> str:
     return json.dumps(profile, separators=(",", ":"))
 
 
-def read_hosts(service: View) -> list[HostEntry]:
+def read_hosts(service: MappingView) -> list[HostEntry]:
     """The lines for /etc/hosts of a service or build."""
     table = service.view("extra_hosts")
     entries = [(name, address) for name in table.node.entries for address in table.words(name)]
@@ -369,7 +369,7 @@ def read_hosts(service: View) -> list[HostEntry]:
     return result
 
 
-def _dns(service: View, spec: ContainerSpec) -> None:
+def _dns(service: MappingView, spec: ContainerSpec) -> None:
     for server in service.unique_words("dns"):
         if server == "127.0.0.11":
             service.warn("dns", f"{server} is ignored", "it is the built-in resolver, which every task asks first")
@@ -386,7 +386,7 @@ def _dns(service: View, spec: ContainerSpec) -> None:
         spec.ClearField("dns")
 
 
-def read_healthcheck(view: View) -> HealthConfig | None:
+def read_healthcheck(view: MappingView) -> HealthConfig | None:
     """The health check; None when the image's is to be used."""
     if not view:
         return None
@@ -404,7 +404,7 @@ def read_healthcheck(view: View) -> HealthConfig | None:
     return config
 
 
-def _health_test(view: View) -> list[str]:
+def _health_test(view: MappingView) -> list[str]:
     node = view.get("test")
     if isinstance(node, ScalarNode):
         text = view.text("test")
@@ -423,7 +423,7 @@ def _health_test(view: View) -> list[str]:
     return words
 
 
-def read_log_options(view: View) -> tuple[str, Mapping[str, str]] | None:
+def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
     """Driver and options of ``logging``; None: the cluster's default."""
     if not view:
         return None
@@ -455,7 +455,7 @@ def read_log_options(view: View) -> tuple[str, Mapping[str, str]] | None:
     return driver, options
 
 
-def _storage_size_bytes(service: View) -> int:
+def _storage_size_bytes(service: MappingView) -> int:
     """Returns ``storage_opt.size``, or 0 for the default."""
     table = service.view("storage_opt")
     for name in service.label_pairs("storage_opt"):

@@ -9,7 +9,7 @@ from orch_compose.service.block_io import read_block_io
 from orch_compose.service.generic_resources import read_generic_resources
 from orch_compose.syntax.nodes import ScalarNode
 from orch_compose.syntax.report import nearest
-from orch_compose.syntax.view import View, variable_hint
+from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.platforms import normal_architecture
 from orch_model.support.decimals import is_decimal
 from orch_proto import defaults
@@ -61,7 +61,7 @@ _CONSTRAINT_KEYS: Final = (
 _SPREAD_KEYS: Final = ("node.labels.", "engine.labels.", "node.id", "node.hostname")
 
 
-def read_mode(service: View, deploy: View) -> ServiceMode:
+def read_mode(service: MappingView, deploy: MappingView) -> ServiceMode:
     """``deploy.mode``: so many tasks as are wanted, or one on every node that suits."""
     mode = deploy.choice("mode", ("replicated", "global", "replicated-job", "global-job")) or "replicated"
     _check_job_attributes(mode, service, deploy)
@@ -79,7 +79,7 @@ def read_mode(service: View, deploy: View) -> ServiceMode:
     return result
 
 
-def _check_job_attributes(mode: str, service: View, deploy: View) -> None:
+def _check_job_attributes(mode: str, service: MappingView, deploy: MappingView) -> None:
     extension = service.view("x-orch")
     if mode != "replicated-job" and extension.has("max_concurrent"):
         extension.error("max_concurrent", "it applies to replicated jobs only", f"the mode is {mode}", "remove it")
@@ -92,7 +92,7 @@ def _check_job_attributes(mode: str, service: View, deploy: View) -> None:
         deploy.warn("rollback_config", "it has no effect on a job", why, "remove it")
 
 
-def _replicas(service: View, deploy: View) -> int:
+def _replicas(service: MappingView, deploy: MappingView) -> int:
     """How many tasks are wanted: ``deploy.replicas``, else ``scale``, else one."""
     replicas = deploy.integer("replicas", 0, defaults.MAX_REPLICAS)
     scale = service.integer("scale", 0, defaults.MAX_REPLICAS)
@@ -106,7 +106,7 @@ def _replicas(service: View, deploy: View) -> int:
 # ---- resources ---------------------------------------------------------------------------------------
 
 
-def read_resources(service: View, deploy: View) -> ResourceRequirements | None:
+def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequirements | None:
     """Limits and reservations, from ``deploy.resources`` and the older attributes of the service."""
     resources = deploy.view("resources")
     limits, reserved = resources.view("limits"), resources.view("reservations")
@@ -148,7 +148,7 @@ def read_resources(service: View, deploy: View) -> ResourceRequirements | None:
     return result if result.limits.ByteSize() or result.reservations.ByteSize() else None
 
 
-def _check_amounts(view: View, nano_cpus: int, memory_bytes: int, service: View) -> None:
+def _check_amounts(view: MappingView, nano_cpus: int, memory_bytes: int, service: MappingView) -> None:
     if 0 < nano_cpus < defaults.MIN_NANO_CPUS:
         (view if view.has("cpus") else service).error("cpus", "too few CPUs", "the least is 0.001")
     if 0 < memory_bytes < defaults.MIN_MEMORY_BYTES:
@@ -158,17 +158,17 @@ def _check_amounts(view: View, nano_cpus: int, memory_bytes: int, service: View)
         )
 
 
-def _same_optional(service: View, key: str, old: int | None, new: int | None) -> int | None:
+def _same_optional(service: MappingView, key: str, old: int | None, new: int | None) -> int | None:
     if old is not None and new is not None and old != new:
         service.error(key, "differs from what deploy.resources says", f"{old} and {new}", f"remove {key}")
     return new if new is not None else old
 
 
-def _same(service: View, key: str, old: int | None, new: int | None) -> int:
+def _same(service: MappingView, key: str, old: int | None, new: int | None) -> int:
     return _same_optional(service, key, old, new) or 0
 
 
-def _cpu_time(service: View, key: str) -> int:
+def _cpu_time(service: MappingView, key: str) -> int:
     """Microseconds: a number, or a duration as text."""
     node = service.scalar(key)
     if node is None:
@@ -178,14 +178,14 @@ def _cpu_time(service: View, key: str) -> int:
     return (service.duration_ms(key, 1) or 0) * 1000
 
 
-def _cpuset(service: View, limits: Limits) -> None:
+def _cpuset(service: MappingView, limits: Limits) -> None:
     text = service.text("cpuset") or ""
     if text and not _CPUSET.fullmatch(text):
         service.error("cpuset", f"{text!r} names no processors", "they are numbers and ranges", "write 0-3,7")
     limits.cpuset = text
 
 
-def _swap(service: View, limits: Limits) -> None:
+def _swap(service: MappingView, limits: Limits) -> None:
     node = service.scalar("memswap_limit")
     if node is None:
         return
@@ -205,7 +205,7 @@ def _swap(service: View, limits: Limits) -> None:
 # ---- restart, update ---------------------------------------------------------------------------------
 
 
-def read_restart(service: View, deploy: View) -> RestartPolicy | None:
+def read_restart(service: MappingView, deploy: MappingView) -> RestartPolicy | None:
     """``deploy.restart_policy``, else what ``restart`` means; None: the default (any, 5 s)."""
     view = deploy.view("restart_policy")
     if not deploy.has("restart_policy"):
@@ -228,7 +228,7 @@ def read_restart(service: View, deploy: View) -> RestartPolicy | None:
     return policy
 
 
-def _old_restart(service: View) -> RestartPolicy | None:
+def _old_restart(service: MappingView) -> RestartPolicy | None:
     node = service.scalar("restart")
     if node is None or not node.text:
         return None
@@ -242,7 +242,7 @@ def _old_restart(service: View) -> RestartPolicy | None:
     return RestartPolicy(condition=_CONDITIONS[_RESTART[word]], max_attempts=int(count) if count else 0)
 
 
-def read_update(view: View, *, rollback: bool) -> UpdateConfig | None:
+def read_update(view: MappingView, *, rollback: bool) -> UpdateConfig | None:
     """``update_config`` or ``rollback_config``; None: the defaults."""
     if not view:
         return None
@@ -268,7 +268,7 @@ def read_update(view: View, *, rollback: bool) -> UpdateConfig | None:
 # ---- placement ---------------------------------------------------------------------------------------
 
 
-def read_placement(service: View, deploy: View) -> Placement | None:
+def read_placement(service: MappingView, deploy: MappingView) -> Placement | None:
     """Constraints, preferences, the limit per node, and the platform."""
     view = deploy.view("placement")
     result = Placement(max_replicas_per_node=view.integer("max_replicas_per_node") or 0)
@@ -289,7 +289,7 @@ def read_placement(service: View, deploy: View) -> Placement | None:
                 )
             result.constraints.append(constraint)
     for node, path in view.items("preferences"):
-        spread = View(node, path, view.report).text("spread") or ""
+        spread = MappingView(node, path, view.report).text("spread") or ""
         if not _SPREAD.fullmatch(spread):
             view.report.warn(
                 node.mark,
@@ -325,7 +325,7 @@ def check_constraint(text: str) -> tuple[tuple[str, str] | None, str]:
     ), text
 
 
-def _platform(service: View, text: str) -> Platform:
+def _platform(service: MappingView, text: str) -> Platform:
     parts = text.lower().split("/")
     if len(parts) == 1:
         parts = ["linux", *parts]

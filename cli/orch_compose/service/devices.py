@@ -6,18 +6,18 @@ import re
 from typing import Final
 
 from orch_compose.syntax.nodes import MapNode, ScalarNode
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_proto.types_pb2 import DeviceMapping
 
 _RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
 
 
-def read_devices(service: View) -> list[DeviceMapping]:
+def read_devices(service: MappingView) -> list[DeviceMapping]:
     """The devices that a service asks for; sorted by their path in the container."""
     result = []
     for node, path in service.items("devices"):
         if isinstance(node, MapNode):
-            view = View(node, path, service.report)
+            view = MappingView(node, path, service.report)
             source = view.text("source") or ""
             words = [source, view.text("target") or source, view.text("permissions") or "rwm"]
         elif isinstance(node, ScalarNode):
@@ -40,7 +40,7 @@ def read_devices(service: View) -> list[DeviceMapping]:
     return sorted(result, key=lambda device: device.container_path)
 
 
-def read_device_rules(service: View) -> list[str]:
+def read_device_rules(service: MappingView) -> list[str]:
     """Rules that allow devices by their numbers."""
     rules = service.unique_words("device_cgroup_rules")
     for rule in rules:

@@ -6,10 +6,10 @@ from orch_compose.project import Project
 from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_either_dialect, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
-from orch_compose.syntax.view import View, variable_hint
+from orch_compose.syntax.view import MappingView, variable_hint
 
 
-def read_env_files(service: View, project: Project, environment: Mapping[str, str | None]) -> dict[str, str]:
+def read_env_files(service: MappingView, project: Project, environment: Mapping[str, str | None]) -> dict[str, str]:
     """Returns the variables of all env files; later files win. Problems go to the report.
 
     As in Compose, ``$NAME`` is looked up in the project's variables, the service's ``environment``, the file itself,
@@ -21,7 +21,9 @@ def read_env_files(service: View, project: Project, environment: Mapping[str, st
         if isinstance(node, ScalarNode) and not node.text:
             project.report.error(node.mark, where, "the path is empty", "", variable_hint(node))
             continue
-        entry = View(node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, project.report)
+        entry = MappingView(
+            node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, project.report
+        )
         name = entry.text("path")
         if name is None:
             if not entry.has("path"):

@@ -12,7 +12,7 @@ from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.report import nearest
 from orch_compose.syntax.short_forms import PROPAGATIONS, SECRETS_DIRECTORY, parse_volume
 from orch_compose.syntax.units import parse_size_bytes
-from orch_compose.syntax.view import View, variable_hint
+from orch_compose.syntax.view import MappingView, variable_hint
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
     MOUNT_TYPE_IMAGE,
@@ -55,7 +55,7 @@ _TMPFS_FLAGS: Final = frozenset(
 _TMPFS_VALUES: Final = frozenset({"size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "huge"})
 
 
-def read_mounts(service: View, project: Project) -> list[Mount]:
+def read_mounts(service: MappingView, project: Project) -> list[Mount]:
     """The mounts of a service, checked for targets that are used twice."""
     mounts: list[Mount] = []
     seen: dict[str, str] = {}
@@ -63,7 +63,7 @@ def read_mounts(service: View, project: Project) -> list[Mount]:
         mount = (
             _short(node, path, project)
             if isinstance(node, ScalarNode)
-            else _long(View(node, path, project.report), project)
+            else _long(MappingView(node, path, project.report), project)
         )
         if mount is not None:
             _add(mounts, mount, node, path, seen=seen, project=project)
@@ -149,7 +149,7 @@ def _named_volume(
     return Mount(type=MOUNT_TYPE_VOLUME, source=item.name, target=target, read_only=read_only, volume=options)
 
 
-def _long(view: View, project: Project) -> Mount | None:
+def _long(view: MappingView, project: Project) -> Mount | None:
     kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported yet as a type of mount")
     target = view.text("target")
     source = view.text("source")
@@ -178,7 +178,7 @@ def _long(view: View, project: Project) -> Mount | None:
     return _long_volume(view, source, target, project, read_only=read_only)
 
 
-def _long_image(view: View, source: str | None, target: str) -> Mount | None:
+def _long_image(view: MappingView, source: str | None, target: str) -> Mount | None:
     if source is None:
         view.error("source", "source is missing", "an image mount needs the name of an image", "add source:")
         return None
@@ -186,7 +186,9 @@ def _long_image(view: View, source: str | None, target: str) -> Mount | None:
     return Mount(type=MOUNT_TYPE_IMAGE, source=source, target=target, read_only=True, image=options)
 
 
-def _long_volume(view: View, source: str | None, target: str, project: Project, *, read_only: bool) -> Mount | None:
+def _long_volume(
+    view: MappingView, source: str | None, target: str, project: Project, *, read_only: bool
+) -> Mount | None:
     options = view.view("volume")
     if source is None:
         labels = project.labels(options.label_pairs("labels"))
@@ -208,7 +210,7 @@ def _long_volume(view: View, source: str | None, target: str, project: Project, 
     return mount
 
 
-def _long_bind(view: View, source: str, target: str, project: Project, *, read_only: bool) -> Mount:
+def _long_bind(view: MappingView, source: str, target: str, project: Project, *, read_only: bool) -> Mount:
     bind = view.view("bind")
     recursive = bind.choice("recursive", ("enabled", "disabled"), " or not supported yet")
     options = BindOptions(
@@ -249,7 +251,7 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
 # ---- secrets and configs -----------------------------------------------------------------------------
 
 
-def read_secret_references(service: View, project: Project) -> list[SecretReference]:
+def read_secret_references(service: MappingView, project: Project) -> list[SecretReference]:
     """The secrets of a service."""
     return [
         SecretReference(secret_name=item.name, file=file)
@@ -257,7 +259,7 @@ def read_secret_references(service: View, project: Project) -> list[SecretRefere
     ]
 
 
-def read_config_references(service: View, project: Project) -> list[ConfigReference]:
+def read_config_references(service: MappingView, project: Project) -> list[ConfigReference]:
     """The configs of a service."""
     return [
         ConfigReference(config_name=item.name, file=file)
@@ -266,13 +268,13 @@ def read_config_references(service: View, project: Project) -> list[ConfigRefere
 
 
 def _references(
-    service: View, key: str, defined: Mapping[str, Item], base: str, project: Project
+    service: MappingView, key: str, defined: Mapping[str, Item], base: str, project: Project
 ) -> list[tuple[Item, FileTarget]]:
     result = []
     seen: dict[str, str] = {}
     for node, path in service.items(key):
         if isinstance(node, MapNode):
-            view = View(node, path, project.report)
+            view = MappingView(node, path, project.report)
             source = view.text("source")
             if source is None:
                 if not view.has("source"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_proto.specs_pb2 import ContainerSpec
 
 #: What may be written beside ``host``, and means what every task has anyway.
@@ -12,7 +12,7 @@ _PRIVATE: Final = {"pid": (), "ipc": ("private", "shareable"), "uts": (), "cgrou
 _USERNS_MODES: Final = {"host": False, "private": True, "auto": True}
 
 
-def _user_namespace(service: View, spec: ContainerSpec) -> str:
+def _user_namespace(service: MappingView, spec: ContainerSpec) -> str:
     """Returns "private", "host", or an empty string for the node's default."""
     mode = service.text("userns_mode") or ""
     if mode and mode not in _USERNS_MODES:
@@ -29,7 +29,7 @@ def _user_namespace(service: View, spec: ContainerSpec) -> str:
     return "private"
 
 
-def read_namespaces(service: View, spec: ContainerSpec) -> None:
+def read_namespaces(service: MappingView, spec: ContainerSpec) -> None:
     """Notes the namespaces that are to be the node's."""
     spec.namespaces.user = _user_namespace(service, spec)
     for key, private in _PRIVATE.items():

@@ -9,7 +9,7 @@ from orch_compose.project import DEFAULT_NETWORK, Project
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.report import nearest
 from orch_compose.syntax.short_forms import PROTOCOLS, Port, check_address, pair_ports, parse_port_range, parse_ports
-from orch_compose.syntax.view import View, variable_hint
+from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.network.features import HOST, NONE
 from orch_model.network.published_ports import names_interface
 from orch_proto.types_pb2 import (
@@ -31,7 +31,7 @@ _PROXY_VERSION: Final = {"v1": 1, "v2": 2}
 _MODE: Final = {"ingress": PUBLISH_MODE_INGRESS, "host": PUBLISH_MODE_HOST}
 
 
-def predefined_network(service: View, project: Project) -> str:
+def predefined_network(service: MappingView, project: Project) -> str:
     """``host`` or ``none`` for a service that uses the node's own network, or none at all; else empty.
 
     Either is asked for by ``network_mode``, or, as in Swarm, by an external network of that name.
@@ -43,7 +43,7 @@ def predefined_network(service: View, project: Project) -> str:
     return next((item.name for item in items if item is not None and item.external and item.name in (HOST, NONE)), "")
 
 
-def _check_alone(service: View, predefined: str) -> None:
+def _check_alone(service: MappingView, predefined: str) -> None:
     """The node's network, or none, excludes other networks and makes published ports pointless."""
     if len(list(service.named("networks"))) > 1:
         service.error("networks", f"the network {predefined} goes together with no other", "", "remove the others")
@@ -52,7 +52,7 @@ def _check_alone(service: View, predefined: str) -> None:
         service.warn("ports", f"ignored with the network {predefined}", why, "remove one of them")
 
 
-def _network_of_mode(service: View, project: Project) -> str:
+def _network_of_mode(service: MappingView, project: Project) -> str:
     """Returns the key of the network that a service without ``networks`` joins, and warns if its mode is ignored."""
     mode = service.text("network_mode")
     if mode is None:
@@ -73,7 +73,9 @@ def _network_of_mode(service: View, project: Project) -> str:
     return DEFAULT_NETWORK
 
 
-def read_attachments(service: View, key: str, project: Project, aliases: list[str]) -> list[NetworkAttachmentConfig]:
+def read_attachments(
+    service: MappingView, key: str, project: Project, aliases: list[str]
+) -> list[NetworkAttachmentConfig]:
     """The networks of a service; without any it is on the stack's default network. ``aliases`` go on each."""
     fallback = _network_of_mode(service, project)
     predefined = predefined_network(service, project)
@@ -107,7 +109,7 @@ def read_attachments(service: View, key: str, project: Project, aliases: list[st
     return sorted(result, key=lambda attachment: (-attachment.priority, attachment.target))
 
 
-def _fixed_address(view: View, key: str, service: View, project: Project, network: str) -> str:
+def _fixed_address(view: MappingView, key: str, service: MappingView, project: Project, network: str) -> str:
     text = view.text(key)
     if text is None:
         return ""
@@ -132,7 +134,7 @@ def _fixed_address(view: View, key: str, service: View, project: Project, networ
     return ""
 
 
-def read_endpoint(service: View, deploy: View, project: Project) -> EndpointSpec:
+def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -> EndpointSpec:
     """Published ports and the endpoint's mode."""
     mode = deploy.choice("endpoint_mode", ("vip", "dnsrr", "VIP", "DNSRR"))
     proxy_protocol = service.view("x-orch").choice("proxy_protocol", tuple(_PROXY_VERSION))
@@ -145,7 +147,7 @@ def read_endpoint(service: View, deploy: View, project: Project) -> EndpointSpec
     seen: dict[tuple[int, int, str], tuple[PortConfig, str]] = {}
     for node, path in service.items("ports"):
         if isinstance(node, MapNode):
-            ports = _long(View(node, path, project.report))
+            ports = _long(MappingView(node, path, project.report))
         elif isinstance(node, ScalarNode):
             ports = _short(node, path, project)
         else:
@@ -207,7 +209,7 @@ def _config(port: Port, mode: PublishMode.ValueType, name: str = "", app_protoco
     )
 
 
-def _long(view: View) -> list[PortConfig]:
+def _long(view: MappingView) -> list[PortConfig]:
     target = view.integer("target", 1, 65535)
     if target is None:
         if not view.has("target"):

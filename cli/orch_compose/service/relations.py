@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from orch_compose.syntax.nodes import ListNode
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class Relations:
     ignored_dependencies: set[tuple[str, str]] = field(default_factory=set)
 
 
-def read_relations(root: View) -> Relations:
+def read_relations(root: MappingView) -> Relations:
     """Reads ``links`` and ``depends_on`` of all services."""
     relations = Relations()
     services = dict(root.named("services"))
@@ -36,10 +36,10 @@ def read_relations(root: View) -> Relations:
     return relations
 
 
-def _check_dependencies(services: dict[str, View], relations: Relations) -> None:
+def _check_dependencies(services: dict[str, MappingView], relations: Relations) -> None:
     """Finds missing services and cycles by an iterative depth-first search."""
 
-    def reject(key: str, name: str, entry: View, what: str, hint: str) -> None:
+    def reject(key: str, name: str, entry: MappingView, what: str, hint: str) -> None:
         relations.ignored_dependencies.add((key, name))
         # Swarm ignores the list form and rejects the mapping, so working stack files have mistakes only in lists.
         if isinstance(services[key].get("depends_on"), ListNode):

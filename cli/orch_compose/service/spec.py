@@ -14,7 +14,7 @@ from orch_compose.service.ports_and_networks import read_attachments, read_endpo
 from orch_compose.service.relations import Relations
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.short_forms import check_reference
-from orch_compose.syntax.view import View
+from orch_compose.syntax.view import MappingView
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
@@ -40,7 +40,7 @@ _CONDITIONS: Final = {
 
 
 def read_service(
-    key: str, view: View, root: View, project: Project, relations: Relations
+    key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
 ) -> tuple[ServiceSpec, Build | None]:
     """The service under ``key``; problems go to the report, and what is returned is then of no use."""
     _check_key(key, view, project)
@@ -73,7 +73,7 @@ def read_service(
     return spec, build
 
 
-def _avoid_port_deadlock(deploy: View, spec: ServiceSpec) -> None:
+def _avoid_port_deadlock(deploy: MappingView, spec: ServiceSpec) -> None:
     """Swarm accepts start-first for a global service with host ports, although such an update cannot finish."""
     if not spec.mode.HasField("global") or all(port.mode != PUBLISH_MODE_HOST for port in spec.endpoint.ports):
         return
@@ -83,7 +83,7 @@ def _avoid_port_deadlock(deploy: View, spec: ServiceSpec) -> None:
             deploy.view(key).warn("order", "stop-first is used instead", "the old task holds the node's host ports")
 
 
-def _check_key(key: str, view: View, project: Project) -> None:
+def _check_key(key: str, view: MappingView, project: Project) -> None:
     full = f"{project.stack}_{key}"
     if not _SERVICE_KEY.fullmatch(full):
         view.error(
@@ -103,7 +103,7 @@ def _check_key(key: str, view: View, project: Project) -> None:
 # ---- image and build ---------------------------------------------------------------------------------
 
 
-def _image(key: str, view: View, root: View, project: Project) -> tuple[Build | None, str]:
+def _image(key: str, view: MappingView, root: MappingView, project: Project) -> tuple[Build | None, str]:
     image = view.text("image")
     node = view.get("build")
     if image is None and node is None:
@@ -125,7 +125,9 @@ def _image(key: str, view: View, root: View, project: Project) -> tuple[Build | 
 # ---- names and dependencies --------------------------------------------------------------------------
 
 
-def _dependencies(key: str, view: View, root: View, project: Project, relations: Relations) -> list[Dependency]:
+def _dependencies(
+    key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
+) -> list[Dependency]:
     services = root.view("services").node.entries
     result = []
     for name, table in view.named("depends_on"):

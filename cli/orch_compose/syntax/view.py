@@ -22,7 +22,7 @@ def variable_hint(node: ScalarNode) -> str:
     return ""
 
 
-class View:
+class MappingView:
     """A mapping with its path. Null and missing are the same: the getters return None, or an empty collection."""
 
     def __init__(self, node: Node | None, path: str, report: Report) -> None:
@@ -65,22 +65,22 @@ class View:
         """Reports a warning about ``key``."""
         self.report.warn(self.mark(key), self.where(key), what, why, hint)
 
-    def view(self, key: str) -> View:
+    def view(self, key: str) -> MappingView:
         """The mapping behind ``key``, empty when there is none."""
         node = self.get(key)
-        return View(node if node is not None else MapNode({}, self.mark(key)), self.where(key), self.report)
+        return MappingView(node if node is not None else MapNode({}, self.mark(key)), self.where(key), self.report)
 
-    def named(self, key: str) -> Iterator[tuple[str, View]]:
+    def named(self, key: str) -> Iterator[tuple[str, MappingView]]:
         """The named tables behind ``key``: a mapping of mappings, or a list of names."""
         node = self.get(key)
         if isinstance(node, ListNode):
             for index, item in enumerate(node.items):
                 if isinstance(item, ScalarNode):
-                    yield item.text, View(MapNode({}, item.mark), f"{self.where(key)}[{index}]", self.report)
+                    yield item.text, MappingView(MapNode({}, item.mark), f"{self.where(key)}[{index}]", self.report)
         elif isinstance(node, MapNode):
             for name, item in node.entries.items():
                 child = item if isinstance(item, MapNode) else MapNode({}, node.mark_of(name))
-                yield name, View(child, f"{self.where(key)}.{name}", self.report)
+                yield name, MappingView(child, f"{self.where(key)}.{name}", self.report)
 
     def items(self, key: str) -> Iterator[tuple[Node, str]]:
         """The entries of the list behind ``key`` (a single value counts as a list of one), each with its path."""

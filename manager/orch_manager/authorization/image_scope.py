@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from orch_manager.authorization.ownership import owns
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.image_mounts import all_images
 from orch_model.image_scope import ImageScope, repository_of
 from orch_proto.node_pb2 import RelayCall
@@ -14,7 +14,7 @@ from orch_proto.stack_prefix import prefix_covers
 from orch_rpc.errors import PermissionDenied
 
 
-def confine_image_call(reader: Reader, prefix: str, call: RelayCall) -> None:
+def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> None:
     """Checks the names in a call, and attaches the scope by which the node checks those in archives and builds.
 
     Raises:
@@ -34,7 +34,7 @@ def confine_image_call(reader: Reader, prefix: str, call: RelayCall) -> None:
         call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, time.time_ns() // 1_000_000)
 
 
-def _used_by_others(reader: Reader, prefix: str) -> tuple[str, ...]:
+def _used_by_others(reader: StoreReader, prefix: str) -> tuple[str, ...]:
     others = (service for service in reader.all(Service) if not owns(reader, prefix, service))
     names = {repository_of(each.image) for service in others for each in all_images(service.spec.task.container)}
     return tuple(sorted(name for name in names if prefix_covers(prefix, name)))

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from orch_manager.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.registries import is_cluster_login
 from orch_model.volume_drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
@@ -36,7 +36,7 @@ def out_of_scope(prefix: str, what: str) -> PermissionDenied:
     )
 
 
-def owns(reader: Reader, prefix: str, item: StoreObject) -> bool:
+def owns(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     """Whether an object is within a prefix."""
     if isinstance(item, Cluster | Node):
         return False
@@ -46,14 +46,14 @@ def owns(reader: Reader, prefix: str, item: StoreObject) -> bool:
     return _covers(reader, prefix, type(item), name_of(item))
 
 
-def owns_name(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
+def owns_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
     """Whether the object with exactly this name is within a prefix, or would be if it were created."""
     if found := reader.find(kind, name=name):
         return all(owns(reader, prefix, item) for item in found)
     return _covers(reader, prefix, kind, name)
 
 
-def _covers(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
+def _covers(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
     if kind is Secret and is_cluster_login(name):
         return False
     if kind is Volume and name.startswith(ANONYMOUS_PREFIX):
@@ -63,11 +63,11 @@ def _covers(reader: Reader, prefix: str, kind: Kind, name: str) -> bool:
     return prefix_covers(prefix, name) and not any(reader.find(Stack, name=each) for each in enclosing)
 
 
-def _is_visible(reader: Reader, prefix: str, item: StoreObject) -> bool:
+def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
 
 
-def require_visible(reader: Reader, item: StoreObject) -> None:
+def require_visible(reader: StoreReader, item: StoreObject) -> None:
     """Checks that the current caller may read an object.
 
     Raises:
@@ -78,7 +78,7 @@ def require_visible(reader: Reader, item: StoreObject) -> None:
         raise out_of_scope(prefix, name_of(item))
 
 
-def visible_matches(reader: Reader, filters: Iterable[Filter]) -> Predicate:
+def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     """Returns a predicate for the objects that match the filters and that the current caller may read.
 
     Raises:
@@ -88,7 +88,7 @@ def visible_matches(reader: Reader, filters: Iterable[Filter]) -> Predicate:
     return lambda item: _is_visible(reader, prefix, item) and matches(item)
 
 
-def hide_other_stacks(reader: Reader, result: NodeCallResult) -> None:
+def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
     """Removes the volumes and tasks that the current caller may not read from a node's answer."""
     if not (prefix := current_call().caller.stack_prefix):
         return

@@ -24,7 +24,7 @@ from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.queries import kind_of, label_of, name_of, resolve
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_model.privileges import APPARMOR_PROFILE
@@ -95,7 +95,7 @@ class StackScope:
         reader: the store.
     """
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
         self._checks: dict[str, Callable[[str, Any], None]] = {
             **dict.fromkeys((*_FILTERED, *_UNSCOPED), lambda _prefix, _request: None),

@@ -6,7 +6,7 @@ and looks at what a manager's node was issued last (`orch_rpc.authorization.Poli
 
 from __future__ import annotations
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Node, RemovedNode
 from orch_proto.specs_pb2 import NodeRole
@@ -29,7 +29,7 @@ class RemovedNodes:
         reader: the store.
     """
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
         self._version = -1
         self._ids: frozenset[str] = frozenset()
@@ -50,7 +50,7 @@ class DemotedManagers:
         reader: the store.
     """
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
 
     def __call__(self, node_id: str) -> bool:

@@ -114,14 +114,11 @@ def certificate_role(node: Node) -> NodeRole.ValueType:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What every node's certificate should be like; computed once for all nodes.
+    """What every node's certificate should be like; computed once for all nodes."""
 
-    Attributes:
-        issuer_key_id: identifier of the key that signs now.
-        roots_digest: digest of the roots that are trusted now.
-    """
-
+    #: Identifier of the key that signs now.
     issuer_key_id: str
+    #: Digest of the roots that are trusted now.
     roots_digest: str
 
     def is_met_by(self, node: Node) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from orch_manager.ca import roots
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_model.support import logs
 from orch_proto.ca_pb2 import RootPhase
@@ -17,13 +17,13 @@ from orch_proto.objects_pb2 import Cluster, IssuanceState, Node
 _log = logs.get("ca")
 
 
-class CertificateKeeper:
+class CertificateRotation:
     """A `ControlLoop`. A node learns that it is to renew from its Node object, which is sent to it when it changes."""
 
     def __init__(self) -> None:
         self._dirty = False
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Looks at every node in the next step."""
         self._dirty = True
 

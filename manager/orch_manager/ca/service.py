@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from orch_manager.ca import roots
 from orch_manager.clock import Clock, IdSource
-from orch_manager.errors import told_as
+from orch_manager.errors import translate_errors
 from orch_manager.node_names import check_node_name
 from orch_manager.store.store import Store
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.support import logs
 from orch_proto import ca_pb2 as ca
@@ -88,7 +88,7 @@ class CAService(CAServicer):
             cluster.root_ca.rotation.CopyFrom(rotation)
             transaction.update(cluster)
 
-        with told_as("cannot rotate the root certificate"):
+        with translate_errors("cannot rotate the root certificate"):
             await self._store.update(write, reason="rotate the root certificate")
         _log.info("root rotation begins")
         return self._root_status()
@@ -117,7 +117,7 @@ class CAService(CAServicer):
         )
 
     @staticmethod
-    def _cluster(reader: Reader) -> Cluster:
+    def _cluster(reader: StoreReader) -> Cluster:
         for cluster in reader.all(Cluster):
             return cluster
         raise FailedPrecondition("cannot answer", "there is no cluster yet", "try again in a moment")
@@ -134,7 +134,7 @@ class CAService(CAServicer):
             transaction.update(cluster)
 
         if request.rotate_worker or request.rotate_manager:
-            with told_as("cannot rotate the join token"):
+            with translate_errors("cannot rotate the join token"):
                 await self._store.update(write, reason="rotate join tokens")
         root_ca = self._cluster(self._store).root_ca
         roots.signing_authority(root_ca)  # says so when there is none
@@ -185,7 +185,7 @@ class CAService(CAServicer):
                 transaction.update(node)
             return node
 
-        with told_as("cannot issue a certificate"):
+        with translate_errors("cannot issue a certificate"):
             node = await self._store.update(write, reason="issue a node's certificate")
         cluster = self._cluster(self._store)
         call.about(f"node {node.id}, {'with a token' if request.token else 'a renewal'}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from orch_manager.clock import ID_LENGTH
 from orch_manager.control_loops.scheduler.constraints import first_broken
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -17,7 +17,7 @@ from orch_rpc.errors import InvalidArgument
 _SAMPLE_ID = "x" * ID_LENGTH
 
 
-def check_hostname(reader: Reader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
+def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
     """Checks that the host name of the highest slot fits on a node that meets the service's constraints.
 
     Args:
@@ -36,7 +36,7 @@ def check_hostname(reader: Reader, spec: ServiceSpec, what: str, previous: Servi
         raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}", "give it a shorter hostname")
 
 
-def _first_problem(reader: Reader, spec: ServiceSpec) -> str:
+def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     task = Task(
         id=_SAMPLE_ID,
         service_id=_SAMPLE_ID,

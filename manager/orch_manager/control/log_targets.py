@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from orch_manager import task_states as states
 from orch_manager.queries import resolve, tasks_within_stacks
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_rpc.errors import InvalidArgument, NotFound
 
 
-def find_target(reader: Reader, target: str) -> tuple[str, list[Task]]:
+def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
     """The tasks behind a service's or a task's name, id or prefix; and the service's id when all of it is meant.
 
     Raises:
@@ -36,7 +36,7 @@ class LogTargets:
         NotFound: there is no such thing.
     """
 
-    def __init__(self, reader: Reader, request: LogsRequest) -> None:
+    def __init__(self, reader: StoreReader, request: LogsRequest) -> None:
         if not request.stack and not request.targets:
             raise InvalidArgument("cannot show logs", "no service, task or stack was named", "name one: orch logs NAME")
         self._reader = reader

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.network.data_path import ports_between_nodes
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_proto.objects_pb2 import Cluster, Service
@@ -55,7 +55,7 @@ def _direct(spec: NetworkSpec) -> Iterator[str]:
             yield f"a {spec.driver} network needs the {family} subnet of that interface, and best an ip_range in it"
 
 
-def refuse_taken_port(reader: Reader, port: int, what: str) -> None:
+def refuse_taken_port(reader: StoreReader, port: int, what: str) -> None:
     """Refuses a data-path port that a service is published at: its clients' packets would be taken for tasks' traffic.
 
     Raises:
@@ -70,7 +70,7 @@ def refuse_taken_port(reader: Reader, port: int, what: str) -> None:
                 raise FailedPrecondition(what, why, "name another port, or publish the service at another one")
 
 
-def refuse_data_path_port(reader: Reader, spec: ServiceSpec, what: str) -> None:
+def refuse_data_path_port(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
     """The same from the other side: refuses a service that would be published at the data-path port.
 
     Raises:

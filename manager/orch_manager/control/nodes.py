@@ -8,7 +8,7 @@ from orch_manager import task_states as states
 from orch_manager.members.changes import Changes
 from orch_manager.members.roles import Roles, is_wanted_manager
 from orch_manager.node_names import check_node_name, rename_notice
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import MembershipAction
@@ -30,7 +30,7 @@ class NodeRules:
         self._roles = roles
         self._changes = changes
 
-    def check_update(self, reader: Reader, node: Node, spec: Any, what: str) -> None:
+    def check_update(self, reader: StoreReader, node: Node, spec: Any, what: str) -> None:
         """Refuses a specification; fills in the role and name that it leaves out. A new name renames `node`.
 
         Raises:
@@ -53,13 +53,13 @@ class NodeRules:
             if why:
                 raise FailedPrecondition(what, why, _QUORUM_TODO)
 
-    def warnings(self, reader: Reader, before: Node | None, after: Node | None) -> list[str]:
+    def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
         """What is unwise after a change of a node that changed the number of managers."""
         if is_wanted_manager(before) == is_wanted_manager(after):
             return []
         return self._roles.advice(reader)
 
-    async def leave_managers(self, reader: Reader, node: Node, what: str, *, force: bool) -> None:
+    async def leave_managers(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
         """Takes a node that is to be removed out of Raft, if it is in it.
 
         Raises:

@@ -26,14 +26,14 @@ from orch_manager.control_loops.allocator.addresses import NoAddress
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import TAKEN_BACK
-from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.errors import told_as
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import translate_errors
 from orch_manager.queries import kind_of, label_of, name_of, resolve
 from orch_manager.references import missing_references, referenced_ids
 from orch_manager.registry_logins import login_for, refuse_login
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.image_mounts import all_images
 from orch_model.modes import is_global, is_job
@@ -88,7 +88,7 @@ class Objects:
         ids: for new objects.
     """
 
-    def __init__(self, store: Store, calls: NodeCalls, nodes: NodeRules, *, clock: Clock, ids: IdSource) -> None:
+    def __init__(self, store: Store, calls: NodeCallClient, nodes: NodeRules, *, clock: Clock, ids: IdSource) -> None:
         self._store = store
         self._calls = calls
         self._nodes = nodes
@@ -112,7 +112,7 @@ class Objects:
         if label == "service":
             spec = await self._resolved_service(spec, what)
         object_id = self._ids.new()
-        with told_as(what):
+        with translate_errors(what):
             written = await self._store.update(
                 lambda transaction: self._write_new(transaction, label, spec, object_id, what), reason=f"create {label}"
             )
@@ -198,7 +198,7 @@ class Objects:
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
             return self._write_update(transaction, request, item, spec=spec, what=what), warnings
 
-        with told_as(what):
+        with translate_errors(what):
             written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
         _log.info("updated", kind=label_of(kind), name=name_of(present), id=present.id)
         updated = self._as_it_is(written)
@@ -330,7 +330,7 @@ class Objects:
                     transaction.update(edited)
             return list(scaled)
 
-        with told_as(what):
+        with translate_errors(what):
             ids = await self._store.update(rechecked(request, write), reason="scale")
         for wish in request.scales:
             _log.info("service scaled", service=wish.service, replicas=wish.replicas)
@@ -367,7 +367,7 @@ class Objects:
         warnings = []
         if node is not None and not removal_refusal(node, force=request.force):
             warnings = check_node_removal(self._store, node, what, force=request.force)
-        with told_as(what):
+        with translate_errors(what):
             if node is not None:
                 await self._nodes.leave_managers(self._store, node, what, force=request.force)
             object_id, name = await self._store.update(rechecked(request, write), reason=f"remove {label_of(kind)}")
@@ -419,7 +419,7 @@ def _used_by(services: Collection[str]) -> str:
     return f"it is used by service{'s' * (len(services) > 1)} {', '.join(sorted(services))}" if services else ""
 
 
-def _in_use(reader: Reader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one answer a kind
+def _in_use(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one answer a kind
     """Why an object cannot be removed; empty when it can."""
     if isinstance(item, Node):
         refused = removal_refusal(item, force=force)

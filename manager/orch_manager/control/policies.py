@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from orch_manager.cluster_policy import cluster_rules
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model import privileges
-from orch_model.network.features import needs_of
+from orch_model.network.features import required_features
 from orch_model.node_policy import Policy, how_to_allow
 from orch_model.volume_drivers import file_system_of
 from orch_proto.objects_pb2 import Network, Node
@@ -16,7 +16,7 @@ from orch_rpc.errors import PolicyRefusal
 
 
 def check_policies(
-    reader: Reader, spec: ServiceSpec, what: str, new_networks: Mapping[str, NetworkSpec] | None = None
+    reader: StoreReader, spec: ServiceSpec, what: str, new_networks: Mapping[str, NetworkSpec] | None = None
 ) -> None:
     """Refuses what no node's policy allows: it could only wait for ever.
 
@@ -35,7 +35,7 @@ def check_policies(
         else (new_networks or {}).get(each.target, NetworkSpec())
         for each in spec.task.networks
     )
-    asked = privileges.wanted(spec.task.container, (need for each in networks for need in needs_of(each)))
+    asked = privileges.wanted(spec.task.container, (need for each in networks for need in required_features(each)))
     if not asked:
         return
     rules = cluster_rules(reader)

@@ -8,7 +8,7 @@ from typing import Final
 from orch_manager.control_loops.scheduler.constraints import first_broken
 from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
 from orch_manager.store.schema import StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks, is_global
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
@@ -21,7 +21,7 @@ _UINT64_MAX: Final = 2**64 - 1
 _SET_A_LIMIT: Final = "deploy it with deploy.resources.limits.memory"
 
 
-def check_quotas(reader: Reader, changed: Iterable[StoreObject], what: str, *, stack: str = "") -> None:
+def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str, *, stack: str = "") -> None:
     """Checks new and changed services against every quota that covers them.
 
     Args:
@@ -45,7 +45,7 @@ def check_quotas(reader: Reader, changed: Iterable[StoreObject], what: str, *, s
             raise PolicyRefusal(what, why, "request less (see orch quota ls), or ask an admin to raise the quota")
 
 
-def check_new_quotas(reader: Reader, quotas: Sequence[Quota], what: str) -> None:
+def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) -> None:
     """Checks the quotas that are about to replace the cluster's.
 
     Raises:
@@ -66,7 +66,7 @@ def check_new_quotas(reader: Reader, quotas: Sequence[Quota], what: str) -> None
             raise FailedPrecondition(what, why, "scale down or remove services first, or choose a higher quota")
 
 
-def quota_usage(reader: Reader, caller_prefix: str) -> list[QuotaUsage]:
+def quota_usage(reader: StoreReader, caller_prefix: str) -> list[QuotaUsage]:
     """Returns the usage of the quotas that can affect stacks with this prefix."""
     found = []
     for quota in all_quotas(reader):
@@ -76,7 +76,7 @@ def quota_usage(reader: Reader, caller_prefix: str) -> list[QuotaUsage]:
     return found
 
 
-def _covered(reader: Reader, quota: Quota) -> dict[str, Service]:
+def _covered(reader: StoreReader, quota: Quota) -> dict[str, Service]:
     return {each.id: each for each in reader.all(Service) if prefix_covers(quota.prefix, owner_name(reader, each))}
 
 
@@ -88,7 +88,7 @@ def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
     return ""
 
 
-def _requested(reader: Reader, services: Iterable[Service]) -> Usage:
+def _requested(reader: StoreReader, services: Iterable[Service]) -> Usage:
     total = Usage()
     for service in (each for each in services if not each.pending_delete):
         tasks = concurrent_tasks(service.spec)

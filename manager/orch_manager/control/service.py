@@ -18,8 +18,8 @@ from orch_manager.control.stacks.service import Stacks
 from orch_manager.control.streams import Streams
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control.watching import watch
-from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.errors import told_as
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import translate_errors
 from orch_manager.queries import kind_of, public, resolve
 from orch_manager.store.store import Store
 from orch_model.support.batching import by_size
@@ -60,7 +60,7 @@ class ControlService(ControlServicer):
         stacks: Stacks,
         objects: Objects,
         streams: Streams,
-        calls: NodeCalls,
+        calls: NodeCallClient,
         cluster: ClusterApi,
         audit: AuditReader,
     ) -> None:
@@ -79,7 +79,7 @@ class ControlService(ControlServicer):
         what = "cannot read the cluster's state"
         try:
             async with asyncio.timeout(_BARRIER_S):
-                with told_as(what):
+                with translate_errors(what):
                     await self._store.read_barrier()
         except TimeoutError as error:
             todo = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
@@ -201,7 +201,7 @@ class ControlService(ControlServicer):
         answers = await self._calls.ask_all(nodes, request.call)
         if removed_from := [answer.node_id for answer in answers if answer.result.HasField("volume_remove")]:
             volume = request.call.volume_remove.name
-            with told_as(f"cannot record the removal of volume {volume}"):
+            with translate_errors(f"cannot record the removal of volume {volume}"):
                 for batch in by_size(removed_from, partial(self._store.size_of, Node)):
                     await self._store.update(
                         partial(drop_claims, volume=volume, node_ids=batch), reason="remove volume"

@@ -11,7 +11,7 @@ import binascii
 import secrets
 from typing import Final
 
-from orch_manager.errors import told_as
+from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.support import logs
@@ -105,7 +105,7 @@ class UnlockKeys:
             transaction.update(edited)
             return key
 
-        with told_as(what):
+        with translate_errors(what):
             key = await self._store.update(write, reason="unlock key")
         _log.info("unlock key", action=UnlockKeyAction.Name(action).removeprefix("UNLOCK_KEY_ACTION_").lower())
         return key_text(key)

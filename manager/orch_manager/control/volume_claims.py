@@ -10,14 +10,14 @@ from orch_manager.control_loops.cleanup.volume_claims import set_claims
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.volumes import local_volumes
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NodeSpec
 from orch_rpc.errors import FailedPrecondition
 
 
-def apply_availability(reader: Reader, node: Node, spec: NodeSpec, *, force: bool) -> list[str]:
+def apply_availability(reader: StoreReader, node: Node, spec: NodeSpec, *, force: bool) -> list[str]:
     """Releases the claims of a node that is being drained, or restores them when the drain ends.
 
     Args:
@@ -51,7 +51,7 @@ def apply_availability(reader: Reader, node: Node, spec: NodeSpec, *, force: boo
     return _warnings(node, dependents)
 
 
-def check_node_removal(reader: Reader, node: Node, what: str, *, force: bool) -> list[str]:
+def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool) -> list[str]:
     """Returns warnings about the data that the cluster loses with a node.
 
     Raises:
@@ -74,7 +74,7 @@ def drop_claims(transaction: Transaction, volume: str, node_ids: Iterable[str]) 
             transaction.update(edited)
 
 
-def _dependents(reader: Reader, node: Node) -> dict[str, set[str]]:
+def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
     """Returns the volumes on a node that tasks use or wait for, by service name."""
     held = {claim.volume for claim in node.volume_claims if not claim.released}
     if not held:

@@ -6,14 +6,14 @@ from collections.abc import Collection, Iterator, MutableMapping
 
 from google.protobuf.message import Message
 
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.volume_drivers import REDACTED, is_local_driver, redact
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 
 
-def inherit_drivers(reader: Reader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
+def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
     """Gives mounts that only name a volume the driver and options that the volume was created with.
 
     Args:

@@ -11,7 +11,7 @@ from orch_manager.queries import kind_of
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync
 from orch_proto.control_pb2 import WatchAction, WatchEvent, WatchRequest
 from orch_rpc.errors import Unavailable
@@ -32,7 +32,7 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or KINDS
     matches = visible_matches(store, request.filters)
 
-    def view(reader: Reader) -> list[StoreObject]:
+    def view(reader: StoreReader) -> list[StoreObject]:
         return [item for kind in kinds for item in reader.all(kind) if matches(item)]
 
     present, events = store.view_and_watch(view, *kinds)

@@ -19,13 +19,13 @@ from orch_manager.clock import Clock, IdSource
 from orch_manager.store.errors import StoreBusy, TransactionError
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_manager.store.workspace import Workspace
 from orch_model.support import logs
 from orch_proto import defaults
-from orch_raft.errors import OutcomeUnknown, ProposalQueueFull
+from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 
 _log = logs.get("loops")
 #: Longest sleep when nothing is due: a clock that jumped is noticed by then.
@@ -41,7 +41,7 @@ _STEP_INTERVAL_S: Final = 0.02
 class ControlLoop(Protocol):
     """One concern of the manager: watches, decides, writes."""
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Forget everything; learn the state from `reader`."""
         ...
 
@@ -120,7 +120,7 @@ class LoopDriver:
             return _LONGEST_WAIT_S
         return min(_LONGEST_WAIT_S, max(0.0, (self._deadline_ms - self._clock.unix_ms()) / 1000))
 
-    def _reset(self, reader: Reader) -> None:
+    def _reset(self, reader: StoreReader) -> None:
         self._own.clear()
         for loop in self._loops:
             loop.reset(reader)
@@ -150,7 +150,7 @@ class LoopDriver:
         self._began = False
         try:
             await self._store.update(lambda transaction: self._step(transaction, watch), reason="control loops")
-        except (TransactionError, StoreBusy, OutcomeUnknown, ProposalQueueFull) as error:
+        except (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull) as error:
             _log.warning("step refused, starting over", error=error)
             await asyncio.sleep(self._retry_s)
             self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)

@@ -15,7 +15,7 @@ from orch_manager.cluster_policy import cluster_rules
 from orch_manager.dispatcher.endpoints import EndpointBook, meshed_network
 from orch_manager.registry_logins import login_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
@@ -38,7 +38,7 @@ Key = tuple[Kind, str]
 _MESSAGE_BYTES: Final = defaults.MESSAGE_BYTES // 2
 
 
-def _needs(reader: Reader, task: Task) -> frozenset[Key]:
+def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
     if states.has_ended(task):
         return frozenset()
     container = task.spec.container
@@ -60,7 +60,7 @@ class NodeAssignments:
         book: descriptions of services.
     """
 
-    def __init__(self, node_id: str, reader: Reader, book: EndpointBook) -> None:
+    def __init__(self, node_id: str, reader: StoreReader, book: EndpointBook) -> None:
         self._node_id = node_id
         self._reader = reader
         self._book = book

@@ -14,7 +14,7 @@ from orch_proto.objects_pb2 import Node, NodeState
 from orch_rpc.errors import OrchError, Unavailable
 
 
-class NodeCalls:
+class NodeCallClient:
     """Asks one node or all ready ones.
 
     Args:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_manager import task_states as states
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.modes import slot_of
 from orch_model.network.families import by_family
 from orch_model.network.features import DIRECT_DRIVERS
@@ -33,7 +33,7 @@ def _is_on_network(task: Task) -> bool:
     return task.status.state >= states.ASSIGNED and not states.has_ended(task)
 
 
-def describe(reader: Reader, service: Service) -> ServiceEndpoints:
+def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     """A service as it is now."""
     spec = service.spec
     described = ServiceEndpoints(
@@ -80,7 +80,7 @@ def describe(reader: Reader, service: Service) -> ServiceEndpoints:
 
 
 def _know_left_networks(
-    reader: Reader, task: Task, described: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
+    reader: StoreReader, task: Task, described: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
 ) -> None:
     """A task from before an update may be in a network that its service has left: it is known there until it ends.
 
@@ -93,7 +93,7 @@ def _know_left_networks(
             )
 
 
-def _ingress_network(reader: Reader, described: ServiceEndpoints) -> str:
+def _ingress_network(reader: StoreReader, described: ServiceEndpoints) -> str:
     """The network by which published ports reach the tasks: that with most of them, as an update moves them."""
     if not described.ports:
         return ""
@@ -135,7 +135,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
 class EndpointBook:
     """Every service's description, worked out when asked for and kept until it changes; shared by all sessions."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
         self._described: dict[str, ServiceEndpoints | None] = {}
         self._subnets: ClusterSubnets | None = None

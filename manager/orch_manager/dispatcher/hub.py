@@ -15,7 +15,7 @@ from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.dispatcher.draining import Partings
 from orch_manager.dispatcher.endpoints import EndpointBook, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
-from orch_manager.dispatcher.session import Session
+from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.node_names import check_node_name, rename_notice
 from orch_manager.store.changes import Event
@@ -43,7 +43,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import EndpointMode
-from orch_raft.errors import OutcomeUnknown, ProposalQueueFull
+from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
@@ -70,7 +70,7 @@ class Hub:
         self.book = EndpointBook(store)
         self.budget = WriteBudget(store, clock)
         self.partings = Partings()
-        self.sessions: dict[str, Session] = {}
+        self.sessions: dict[str, AgentSession] = {}
         self.dropped_statuses: Counter[str] = Counter()
         self.leading = False
         self._liveness_changed = asyncio.Event()
@@ -217,7 +217,9 @@ class Hub:
 
     # ---- agents come and go --------------------------------------------------------------------------
 
-    async def register(self, node_id: str, description: NodeDescription, address: str, highest_term: int) -> Session:
+    async def register(
+        self, node_id: str, description: NodeDescription, address: str, highest_term: int
+    ) -> AgentSession:
         """Admits an agent: its node becomes READY.
 
         Raises:
@@ -243,7 +245,7 @@ class Hub:
             lambda transaction: self._write_ready(transaction, node_id, description, address), reason="node attached"
         )
         self._refuse_taken(node_id, why)
-        session = Session(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.book))
+        session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.book))
         session.assignments.mark_everything()
         self.sessions[node_id] = session
         _log.info("node attached", node=node_id, hostname=description.hostname, session=session.session_id)
@@ -300,7 +302,7 @@ class Hub:
         )
         self._refuse_taken(node_id, why)
 
-    def unregister(self, session: Session) -> None:
+    def unregister(self, session: AgentSession) -> None:
         """A stream ended. The node stays READY until its grace is over: agents restart."""
         session.closed()
         if self.sessions.get(session.node_id) is session:
@@ -308,7 +310,7 @@ class Hub:
             self.partings.lost(session.node_id)
             _log.info("node detached", node=session.node_id, session=session.session_id)
 
-    async def left(self, session: Session, reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE) -> None:
+    async def left(self, session: AgentSession, reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE) -> None:
         """Marks a node down at once, because its agent has stopped all tasks and is about to exit."""
         reason = reason or NODE_STOP_REASON_LEAVE
         self.liveness.forget(session.node_id)
@@ -358,7 +360,7 @@ class Hub:
 
         try:
             await self.store.update(write, reason="nodes down")
-        except (StoreError, OutcomeUnknown, ProposalQueueFull) as error:
+        except (StoreError, ProposalOutcomeUnknown, ProposalQueueFull) as error:
             _log.warning("cannot write that nodes are down, trying again", nodes=list(node_ids), error=error)
             for node_id in node_ids:
                 self.liveness.try_again(node_id, self.clock.monotonic_s())

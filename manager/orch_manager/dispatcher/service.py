@@ -12,8 +12,8 @@ import grpc.aio
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import in_messages
 from orch_manager.dispatcher.hub import Hub
-from orch_manager.dispatcher.session import Session, ended_error
-from orch_manager.errors import told_as
+from orch_manager.dispatcher.session import AgentSession, ended_error
+from orch_manager.errors import translate_errors
 from orch_manager.forwarding.leader import Leader
 from orch_manager.streaming import END_OF_STREAM
 from orch_model.support import logs
@@ -48,7 +48,7 @@ _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 class _Stream:
     """One `Attach` call: three workers over one session."""
 
-    def __init__(self, hub: Hub, session: Session, context: _Context, leader: Leader) -> None:
+    def __init__(self, hub: Hub, session: AgentSession, context: _Context, leader: Leader) -> None:
         self._hub = hub
         self._session = session
         self._leader = leader
@@ -114,7 +114,7 @@ class _Stream:
                 await self._batches.put(message.statuses)
             elif kind == "description":
                 await self._hub.budget.admit_description(node_id, message.description)
-                with told_as("cannot write the node's description"):
+                with translate_errors("cannot write the node's description"):
                     await self._hub.describe(node_id, message.description)
             elif kind == "call_result":
                 self._session.answered(message.call_result)
@@ -157,7 +157,7 @@ class _Stream:
     async def _commit_statuses(self, made: list[Replacement], updates: list[TaskStatusUpdate]) -> None:
         node_id, store = self._session.node_id, self._hub.store
         await self._hub.budget.admit_statuses(node_id, made, updates)
-        with told_as("cannot write the node's statuses"):
+        with translate_errors("cannot write the node's statuses"):
             taken = await store.update(
                 partial(statuses.take, node_id=node_id, replacements=made, updates=updates, term=store.term),
                 reason="task statuses",
@@ -255,7 +255,7 @@ class DispatcherService(DispatcherServicer):
             await context.write(ManagerMessage(term=self._hub.store.term, end=with_leader(end, self._leader)))
             return
         await self._hub.budget.admit_description(opening.node_id, opening.description)
-        with told_as(f"cannot attach node {opening.node_id}"):
+        with translate_errors(f"cannot attach node {opening.node_id}"):
             session = await self._hub.register(
                 opening.node_id, opening.description, parse_peer(context.peer())[0], opening.highest_term
             )

@@ -18,7 +18,7 @@ _OUTBOX_MESSAGES: Final = 1_000
 _OPEN_CALLS: Final = 100
 
 
-class Session:
+class AgentSession:
     """One attached agent.
 
     Args:
@@ -107,7 +107,7 @@ class Session:
         self._calls.clear()
 
 
-def ended_error(session: Session) -> Cancelled:
+def ended_error(session: AgentSession) -> Cancelled:
     """Raised inside a stream's workers to end it."""
     reason = session.end_reason.reason if session.end_reason is not None else "closed"
     return Cancelled(f"session of node {session.node_id} ended", reason)

@@ -16,7 +16,7 @@ from orch_manager.errors import NotLeading
 from orch_manager.forwarding.forwarder import NOT_LEADING, Forwarder
 from orch_manager.forwarding.leader import Leader
 from orch_manager.forwarding.leader_check import Voucher
-from orch_manager.forwarding.methods import METHODS, Method, Place
+from orch_manager.forwarding.methods import METHODS, Method, ServedBy
 from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.servers import with_behaviour
 
@@ -50,7 +50,7 @@ class ForwardingInterceptor(_Interceptor):
         """The handler that serves the call."""
         local = await continuation(handler_call_details)
         method = METHODS.get(str(handler_call_details.method))
-        if local is None or method is None or method.place is Place.HERE:
+        if local is None or method is None or method.place is ServedBy.HERE:
             return local
         if method.vouched:
             local = with_behaviour(local, lambda behaviour: self._voucher.vouched(method, behaviour))

@@ -17,14 +17,11 @@ _LOOK_AGAIN_S: Final = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where the leader is.
+    """Where the leader is."""
 
-    Attributes:
-        here: this manager leads, and its control loops and dispatcher run.
-        address: of the manager that leads, when it is another one.
-    """
-
+    #: This manager leads, and its control loops and dispatcher run.
     here: bool
+    #: Of the manager that leads, when it is another one.
     address: str = ""
 
 

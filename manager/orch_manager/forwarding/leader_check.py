@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from orch_manager.errors import NotLeading, told_as
+from orch_manager.errors import NotLeading, translate_errors
 from orch_manager.forwarding.methods import Method
 from orch_manager.store.writes import observed_writes
 from orch_proto import defaults
@@ -66,7 +66,7 @@ class Voucher:
         what = f"cannot answer {method.path.rpartition('/')[2]}"
         try:
             async with asyncio.timeout(_LIMIT_S):
-                with told_as(what):
+                with translate_errors(what):
                     await self._read_barrier()
         except TimeoutError as error:
             why = "no majority of the managers confirmed that this one still leads; nothing was changed"

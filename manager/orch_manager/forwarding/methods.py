@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from orch_proto import ca_pb2, control_pb2, dispatcher_pb2, raft_pb2
 
 
-class Place(Enum):
+class ServedBy(Enum):
     """Who answers a method.
 
     HERE: the manager that is asked. Reads wait for a read barrier there, so that they are as good as the leader's.
@@ -26,24 +26,21 @@ class Place(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One method.
+    """One method."""
 
-    Attributes:
-        path: as gRPC calls it: "/orch.v1.Control/Get".
-        place: who answers it.
-        repeatable: it changes nothing, so that a call whose connection broke may be made again.
-        vouched: an answer for which nothing was written tells of the leader's state, which must not be old.
-        request_type: class of what goes in.
-        answer_type: class of what comes out.
-        streams: more than one message in one of the directions.
-    """
-
+    #: As gRPC calls it: "/orch.v1.Control/Get".
     path: str
-    place: Place
+    #: Who answers it.
+    place: ServedBy
+    #: It changes nothing, so that a call whose connection broke may be made again.
     repeatable: bool
+    #: An answer for which nothing was written tells of the leader's state, which must not be old.
     vouched: bool
+    #: Class of what goes in.
     request_type: type[Message]
+    #: Class of what comes out.
     answer_type: type[Message]
+    #: More than one message in one of the directions.
     streams: bool
 
 
@@ -111,9 +108,9 @@ def _table() -> dict[str, Method]:
     contract = _methods_of_the_contract()
     table = {}
     for names, place, repeatable in (
-        (_HERE, Place.HERE, True),
-        (_LEADER_READS, Place.LEADER, True),
-        (_LEADER_WRITES, Place.LEADER, False),
+        (_HERE, ServedBy.HERE, True),
+        (_LEADER_READS, ServedBy.LEADER, True),
+        (_LEADER_WRITES, ServedBy.LEADER, False),
     ):
         for name in names:
             described = contract[name]
@@ -122,7 +119,7 @@ def _table() -> dict[str, Method]:
                 path,
                 place,
                 repeatable,
-                place is Place.LEADER and name not in _NOT_OF_THE_STORE,
+                place is ServedBy.LEADER and name not in _NOT_OF_THE_STORE,
                 message_factory.GetMessageClass(described.input_type),
                 message_factory.GetMessageClass(described.output_type),
                 bool(described.client_streaming or described.server_streaming),

@@ -10,7 +10,7 @@ from orch_manager.members.view import leads, members_of
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_raft.core.ready import RefusalReason
-from orch_raft.engine import Engine, Member, MembershipAction, MembershipChange
+from orch_raft.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
 from orch_raft.errors import MembershipError
 
 _log = logs.get("members")
@@ -30,7 +30,7 @@ class Changes:
         engine: of consensus.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: ConsensusEngine) -> None:
         self._engine = engine
         #: Held while somebody decides upon the members as they are, and changes them.
         self.lock = asyncio.Lock()

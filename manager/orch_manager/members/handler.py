@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from orch_manager.errors import NotLeading, told_as
+from orch_manager.errors import NotLeading, translate_errors
 from orch_manager.forwarding.leader import Leader
 from orch_manager.members import quorum
 from orch_manager.members.changes import Changes
@@ -78,7 +78,7 @@ class MembershipHandler:
             raise FailedPrecondition(what, "it is not to be a manager", f"orch node promote {request.node_id}")
         address = _reachable_address(request.address, context, what)
         member = Member(request.raft_id, request.node_id, str(address), Suffrage.LEARNER)
-        with told_as(what):
+        with translate_errors(what):
             async with self._changes.lock:
                 try:
                     await self._admit(member, address, what)
@@ -160,7 +160,7 @@ class MembershipHandler:
                 edited.spec.desired_role = NodeRole.NODE_ROLE_WORKER
                 transaction.update(edited)
 
-        with told_as(what):
+        with translate_errors(what):
             await self._store.update(write, reason="manager leaves")
         return raft.RaftLeaveResponse()
 

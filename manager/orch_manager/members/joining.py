@@ -11,7 +11,7 @@ from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.raft_pb2 import RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
-from orch_raft.engine import Engine
+from orch_raft.engine import ConsensusEngine
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.tls import ManagerChannels
@@ -37,7 +37,13 @@ class Joining:
     """
 
     def __init__(
-        self, engine: Engine, channels: ManagerChannels, *, node_id: str, address: Address, first: Sequence[Address]
+        self,
+        engine: ConsensusEngine,
+        channels: ManagerChannels,
+        *,
+        node_id: str,
+        address: Address,
+        first: Sequence[Address],
     ) -> None:
         self._engine = engine
         self._channels = channels

@@ -11,17 +11,14 @@ MOST_ADVISED: Final = 7
 
 
 @dataclass(frozen=True, slots=True)
-class Manager:
-    """A member of Raft as the leader sees it.
+class MemberStatus:
+    """A member of Raft as the leader sees it."""
 
-    Attributes:
-        raft_id: which.
-        votes: whether it counts towards the quorum.
-        reachable: it was heard of within an election timeout; the leader is to itself.
-    """
-
+    #: which.
     raft_id: int
+    #: Whether it counts towards the quorum.
     votes: bool = True
+    #: It was heard of within an election timeout; the leader is to itself.
     reachable: bool = True
 
 
@@ -30,14 +27,14 @@ def quorum(voters: int) -> int:
     return voters // 2 + 1
 
 
-def tolerates(managers: Iterable[Manager]) -> int:
+def tolerates(managers: Iterable[MemberStatus]) -> int:
     """How many more of the managers may be lost now, those that are unreachable counted as lost; never below 0."""
     voters = [manager for manager in managers if manager.votes]
     reachable = sum(1 for manager in voters if manager.reachable)
     return max(0, reachable - quorum(len(voters))) if voters else 0
 
 
-def removal_refusal(managers: Iterable[Manager], raft_id: int) -> str:
+def removal_refusal(managers: Iterable[MemberStatus], raft_id: int) -> str:
     """Why a manager cannot be removed or demoted; empty when it can.
 
     Those that stay and can be reached must be a quorum of those that stay (SwarmKit: CanRemoveMember).

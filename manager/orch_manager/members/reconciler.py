@@ -22,7 +22,7 @@ from orch_model.support import logs
 from orch_proto.objects_pb2 import Cluster, ManagerStatus, Node, Reachability
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import MembershipAction
-from orch_raft.errors import MembershipError, OutcomeUnknown, ProposalQueueFull
+from orch_raft.errors import MembershipError, ProposalOutcomeUnknown, ProposalQueueFull
 
 _log = logs.get("members")
 _PERIOD_S: Final = 0.5
@@ -56,7 +56,7 @@ class MemberKeeper:
             while True:
                 try:
                     await self._once()
-                except (MembershipError, OutcomeUnknown, ProposalQueueFull, StoreError) as error:
+                except (MembershipError, ProposalOutcomeUnknown, ProposalQueueFull, StoreError) as error:
                     _log.warning("cannot keep the managers, trying again", reason=error)
                 learns = any(not each.votes for each in members_of(self._store.engine))
                 await signal.wait(_SHORT_PERIOD_S if learns else _PERIOD_S)

@@ -4,25 +4,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orch_manager.members.quorum import Manager
-from orch_raft.engine import Engine, EngineStatus, Member, Role, Suffrage
+from orch_manager.members.quorum import MemberStatus
+from orch_raft.engine import ConsensusEngine, EngineStatus, Member, Role, Suffrage
 
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """One member.
+    """One member."""
 
-    Attributes:
-        member: who.
-        leads: it is the leader.
-        reachable: heard of within an election timeout; known to the leader only, elsewhere False but for the manager
-            itself and the leader it follows.
-        match: last index known to be on its disk; 0 where that is not known.
-    """
-
+    #: who.
     member: Member
+    #: It is the leader.
     leads: bool
+    #: Heard of within an election timeout; known to the leader only, elsewhere False but for the manager itself and the
+    #: leader it follows.
     reachable: bool
+    #: Last index known to be on its disk; 0 where that is not known.
     match: int
 
     @property
@@ -31,12 +28,12 @@ class MemberView:
         return self.member.suffrage is Suffrage.VOTER
 
     @property
-    def as_manager(self) -> Manager:
+    def as_manager(self) -> MemberStatus:
         """For the arithmetic of quorums."""
-        return Manager(self.member.raft_id, votes=self.votes, reachable=self.reachable)
+        return MemberStatus(self.member.raft_id, votes=self.votes, reachable=self.reachable)
 
 
-def members_of(engine: Engine) -> list[MemberView]:
+def members_of(engine: ConsensusEngine) -> list[MemberView]:
     """All members, as this one sees them."""
     status = engine.status()
     peers = {peer.raft_id: peer for peer in status.peers}

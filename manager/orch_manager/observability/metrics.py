@@ -19,9 +19,9 @@ from orch_manager.members import quorum
 from orch_manager.members.view import members_of
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.job_runs import SlotState, count_slots
-from orch_model.modes import is_job, wanted_tasks
+from orch_model.modes import desired_tasks, is_job
 from orch_model.node_status import NODE_STATUSES, node_status
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
@@ -248,19 +248,19 @@ class StateCollector:
         updating = GaugeMetricFamily("orch_service_update_state", "1 for the state.", labels=[*labels, "state"])
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
-        reader: Reader = self._store
+        reader: StoreReader = self._store
         for service in reader.all(Service):
             if service.pending_delete:
                 continue  # its missing replicas must not raise an alert
             named = self._labels_of(service)
             if is_job(service):
                 # A finished job has no running tasks; that must not look like missing replicas.
-                required.add_metric(named, wanted_tasks(service) or 0)
+                required.add_metric(named, desired_tasks(service) or 0)
                 counts = count_slots(service, reader.find(Task, service_id=service.id))
                 for slot_state in SlotState:
                     slots.add_metric([*named, slot_state.value], counts[slot_state])
                 continue
-            desired.add_metric(named, wanted_tasks(service) or 0)
+            desired.add_metric(named, desired_tasks(service) or 0)
             alive = sum(
                 1
                 for task in reader.find(Task, service_id=service.id)

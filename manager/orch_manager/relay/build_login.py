@@ -6,7 +6,7 @@ from typing import Final
 
 from orch_manager.registry_logins import login_for
 from orch_manager.relay.grants import Errands
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Node
@@ -17,7 +17,7 @@ from orch_rpc.errors import InvalidArgument, PermissionDenied
 _REFERENCE_CHARACTERS: Final = 512
 
 
-def build_login(reader: Reader, errands: Errands, request: BuildLoginRequest) -> RegistryLogin:
+def build_login(reader: StoreReader, errands: Errands, request: BuildLoginRequest) -> RegistryLogin:
     """The cluster's login for an image's registry; an empty one if there is none.
 
     A manager's own node has the state anyway. Another one gets it while it builds for somebody who asked the managers.

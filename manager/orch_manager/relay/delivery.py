@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from orch_manager import task_states as states
-from orch_manager.dispatcher.calls import NodeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.grants import Errands
 from orch_manager.store.store import Store
@@ -40,7 +40,7 @@ class ImageDelivery:
         errands: the images that nodes were told to fetch.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, calls: NodeCalls, errands: Errands) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, calls: NodeCallClient, errands: Errands) -> None:
         self._store = store
         self._broker = broker
         self._calls = calls

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager import task_states as states
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
@@ -18,7 +18,7 @@ _DEFAULT_REGISTRY = "docker.io/"
 _LIBRARY = "library/"
 
 
-def wanted_images(reader: Reader, request: WantedImagesRequest) -> WantedImagesResponse:
+def wanted_images(reader: StoreReader, request: WantedImagesRequest) -> WantedImagesResponse:
     """The ids of those of a node's images that somebody wants. It learns nothing of others.
 
     Raises:
@@ -46,7 +46,7 @@ def wanted_images(reader: Reader, request: WantedImagesRequest) -> WantedImagesR
     )
 
 
-def _containers(reader: Reader) -> Iterator[ContainerSpec]:
+def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
     for service in reader.all(Service):
         yield from all_images(service.spec.task.container)
         yield from all_images(service.previous_spec.task.container)

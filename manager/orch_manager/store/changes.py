@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from orch_manager.store.errors import AlreadyExists, NameTaken, ObjectNotFound, OutOfDate, TransactionError
+from orch_manager.store.errors import DuplicateId, NameTaken, ObjectNotFound, TransactionError, VersionConflict
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, kind_of_number, label, unwrap
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PENDING_VERSION
@@ -37,22 +37,19 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One committed change of one object.
+    """One committed change of one object."""
 
-    Attributes:
-        kind: the message class.
-        object_id: of the object.
-        action: what happened.
-        old: the object before, None when created.
-        new: the object now, None when deleted.
-        index: of the write.
-    """
-
+    #: The message class.
     kind: Kind
+    #: Of the object.
     object_id: str
+    #: What happened.
     action: Action
+    #: The object before, None when created.
     old: StoreObject | None
+    #: The object now, None when deleted.
     new: StoreObject | None
+    #: Of the write.
     index: int
 
 
@@ -111,13 +108,13 @@ def _apply_change(state: State, change: StoreChange, index: int) -> Event:
     current: StoreObject | None = state.get(kind, item.id)
     if change.action == CHANGE_ACTION_CREATE:
         if current is not None:
-            raise AlreadyExists(label(kind), item.id)
+            raise DuplicateId(label(kind), item.id)
     elif change.action == CHANGE_ACTION_UPDATE:
         if current is None:
             raise ObjectNotFound(label(kind), item.id)
         base_version = index if item.meta.version_index == PENDING_VERSION else item.meta.version_index
         if current.meta.version_index != base_version:
-            raise OutOfDate(label(kind), item.id)
+            raise VersionConflict(label(kind), item.id)
     else:
         raise ValueError(
             f"change of {label(kind)} {item.id} has action {change.action}, which this version does not know"

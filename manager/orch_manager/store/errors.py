@@ -35,7 +35,7 @@ class ObjectNotFound(TransactionError):
         )
 
 
-class AlreadyExists(TransactionError):
+class DuplicateId(TransactionError):
     """An object with this id exists."""
 
     def __init__(self, kind: str, object_id: str) -> None:
@@ -43,15 +43,12 @@ class AlreadyExists(TransactionError):
 
 
 class NameTaken(TransactionError):
-    """Another object of the kind has the name.
-
-    Attributes:
-        holder_id: id of the one that has it.
-    """
+    """Another object of the kind has the name."""
 
     def __init__(self, kind: str, name: str, holder_id: str) -> None:
         self.kind = kind
         self.name = name
+        #: Id of the one that has it.
         self.holder_id = holder_id
         super().__init__(
             f"cannot name a {kind} {name!r}: {kind} {holder_id} has this name; "
@@ -59,7 +56,7 @@ class NameTaken(TransactionError):
         )
 
 
-class OutOfDate(TransactionError):
+class VersionConflict(TransactionError):
     """The object was changed since it was read."""
 
     def __init__(self, kind: str, object_id: str) -> None:

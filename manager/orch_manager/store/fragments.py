@@ -8,8 +8,8 @@ import struct
 from collections.abc import Sequence
 
 from orch_proto.defaults import BATCH_BYTES, ENTRY_BYTES, PROPOSAL_TIMEOUT_MS
-from orch_raft.engine import Applied, Engine
-from orch_raft.errors import OutcomeUnknown
+from orch_raft.engine import Applied, ConsensusEngine
+from orch_raft.errors import ProposalOutcomeUnknown
 
 #: An ordinary entry starts with a length, which is never this large.
 _MARKER = b"\xff\xff\xff\xff"
@@ -18,11 +18,11 @@ _HEADER = struct.Struct(">4sQ?")
 _TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
 
 
-async def propose(engine: Engine, data: bytes) -> Applied:
+async def propose(engine: ConsensusEngine, data: bytes) -> Applied:
     """Commits encoded transactions, in fragments if necessary, and returns the outcome of the last entry.
 
     Raises:
-        ProposalError: see `Engine.propose`.
+        ProposalError: see `ConsensusEngine.propose`.
     """
     if len(data) <= ENTRY_BYTES:
         return await engine.propose(data, timeout_s=_TIMEOUT_S)
@@ -33,7 +33,7 @@ async def propose(engine: Engine, data: bytes) -> Applied:
         applied = await engine.propose(header + data[start:end], timeout_s=_TIMEOUT_S)
         previous_index = applied.index
     if not applied.result:
-        raise OutcomeUnknown("another leader interrupted the write")
+        raise ProposalOutcomeUnknown("another leader interrupted the write")
     return applied
 
 

@@ -26,18 +26,15 @@ Keys = tuple[object, ...]
 
 @dataclass(frozen=True, slots=True)
 class KindSchema:
-    """What the store knows of a kind.
+    """What the store knows of a kind."""
 
-    Attributes:
-        number: in messages.
-        label: name in sentences, and field of `Object`.
-        indexes: for each index, what gives an object's keys.
-        unique: names of the indexes in which a key belongs to one object alone.
-    """
-
+    #: In messages.
     number: ObjectKind.ValueType
+    #: Name in sentences, and field of `Object`.
     label: str
+    #: For each index, what gives an object's keys.
     indexes: dict[str, Callable[[Any], Keys]] = field(default_factory=dict)
+    #: Names of the indexes in which a key belongs to one object alone.
     unique: frozenset[str] = frozenset()
 
 

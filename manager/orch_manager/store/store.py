@@ -18,8 +18,8 @@ from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, de
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
 from orch_manager.store.schema import AnyKind, Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
-from orch_manager.store.tables import Reader, State
-from orch_manager.store.transaction import Overlay, Transaction
+from orch_manager.store.tables import State, StoreReader
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import note_write
 from orch_model.support import logs
@@ -30,8 +30,8 @@ from orch_proto.defaults import (
     TRANSACTION_CHANGES,
     WATCH_QUEUE_EVENTS,
 )
-from orch_raft.engine import Engine, StateMachine
-from orch_raft.errors import EngineStopped, NotLeader, OutcomeUnknown, ProposalError
+from orch_raft.engine import ConsensusEngine, StateMachine
+from orch_raft.errors import EngineStopped, NotLeader, ProposalError, ProposalOutcomeUnknown
 
 _log = logs.get("store")
 R = TypeVar("R")
@@ -61,23 +61,20 @@ class _Update:
 
 @dataclass(slots=True)
 class _Batch:
-    """Updates that share a log entry.
+    """Updates that share a log entry."""
 
-    Attributes:
-        updates: those that write, one for each of the `transactions`.
-        transactions: what they write, as it goes into the log.
-        answers: of those that ran after one of these and write nothing. They saw what is not committed yet, so they
-            are told when it is.
-        size_bytes: of the transactions.
-        changes: how many objects they change.
-        written: kind and id of those objects.
-    """
-
+    #: Those that write, one for each of the `transactions`.
     updates: list[_Update] = field(default_factory=list)
+    #: What they write, as it goes into the log.
     transactions: list[bytes] = field(default_factory=list)
+    #: Of those that ran after one of these and write nothing. They saw what is not committed yet, so they are told when
+    #: it is.
     answers: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
+    #: Of the transactions.
     size_bytes: int = 0
+    #: How many objects they change.
     changes: int = 0
+    #: Kind and id of those objects.
     written: set[tuple[AnyKind, str]] = field(default_factory=set)
 
     def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
@@ -99,7 +96,7 @@ class Store:
 
     def __init__(
         self,
-        make_engine: Callable[[StateMachine], Engine],
+        make_engine: Callable[[StateMachine], ConsensusEngine],
         *,
         clock_unix_ms: Callable[[], int] = _wall_clock_unix_ms,
         verify: bool = False,
@@ -122,7 +119,7 @@ class Store:
         """Start the engine, which brings the state back, and take writes.
 
         Raises:
-            StorageError, FatalError: see `Engine.start`.
+            StorageError, FatalError: see `ConsensusEngine.start`.
             SnapshotUnreadable: the snapshot is of a newer version.
         """
         await self.engine.start()
@@ -196,7 +193,7 @@ class Store:
         return self._feed.watch(kinds, predicate, queue_events)
 
     def view_and_watch(
-        self, view: Callable[[Reader], R], *kinds: Kind, predicate: Callable[[Event], bool] | None = None
+        self, view: Callable[[StoreReader], R], *kinds: Kind, predicate: Callable[[Event], bool] | None = None
     ) -> tuple[R, Watch]:
         """Read, and watch from exactly that state on: no event is missed or seen twice."""
         watch = self.watch(*kinds, predicate=predicate)
@@ -233,7 +230,7 @@ class Store:
         Raises:
             TransactionError: refused; see `errors.py`.
             StoreBusy, NotLeader, EngineStopped, ProposalQueueFull: nothing was written.
-            OutcomeUnknown: it may have been written.
+            ProposalOutcomeUnknown: it may have been written.
             Exception: whatever the function raises; nothing was written.
         """
         if self._stopping or self._writer is None:
@@ -257,7 +254,7 @@ class Store:
         if update in self._waiting:
             _fail(update, StoreBusy(f"its turn did not come within {timeout_s:g} s"))
         else:
-            _fail(update, OutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
+            _fail(update, ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
 
     async def _write_batches(self) -> None:
         """Run and commit what waits, batch by batch, until stopped."""
@@ -273,7 +270,7 @@ class Store:
 
     def _run_waiting(self) -> _Batch:
         """Run the functions that wait, until they fill an entry."""
-        overlay = Overlay(self._state)
+        overlay = PendingState(self._state)
         now_unix_ms = self._clock_unix_ms()
         batch = _Batch()
         until_s = time.monotonic() + _BATCH_BUDGET_S
@@ -327,7 +324,7 @@ class Store:
         except ProposalError as error:
             for update in batch.updates:
                 _fail(update, error)
-            if isinstance(error, OutcomeUnknown):
+            if isinstance(error, ProposalOutcomeUnknown):
                 self._run_again(batch)
                 await self._settle()
             for update, _, _ in batch.answers:

@@ -8,7 +8,7 @@ from orch_manager.store.errors import ObjectMutated, UnknownIndex
 from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, Keys, Kind, StoreObject, T, label
 
 
-class Reader(Protocol):
+class StoreReader(Protocol):
     """What the store and a transaction have in common: decisions that only read take this."""
 
     def get(self, kind: type[T], object_id: str) -> T | None:
@@ -109,15 +109,15 @@ class State:
         self._digests: dict[tuple[AnyKind, str], bytes] | None = {} if verify else None
 
     def get(self, kind: type[T], object_id: str) -> T | None:
-        """See `Reader.get`."""
+        """See `StoreReader.get`."""
         return cast("T | None", self.tables[kind].objects.get(object_id))
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """See `Reader.find`."""
+        """See `StoreReader.find`."""
         return self.tables[kind].find(keys) if keys else self.all(kind)
 
     def all(self, kind: type[T]) -> list[T]:
-        """See `Reader.all`."""
+        """See `StoreReader.all`."""
         return list(self.tables[kind].objects.values())
 
     def put(self, item: StoreObject) -> StoreObject | None:

@@ -8,9 +8,9 @@ applies only if the same entry made that version (`changes.py`).
 from dataclasses import dataclass, field
 from typing import cast
 
-from orch_manager.store.errors import AlreadyExists, NameTaken, ObjectMutated, ObjectNotFound, OutOfDate
+from orch_manager.store.errors import DuplicateId, NameTaken, ObjectMutated, ObjectNotFound, VersionConflict
 from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, StoreObject, T, copy_of, label, wrap
-from orch_manager.store.tables import Reader, Table
+from orch_manager.store.tables import StoreReader, Table
 from orch_proto.objects_pb2 import (
     CHANGE_ACTION_CREATE,
     CHANGE_ACTION_DELETE,
@@ -24,23 +24,23 @@ from orch_proto.objects_pb2 import (
 PENDING_VERSION = 2**64 - 1
 
 
-class Overlay:
+class PendingState:
     """Uncommitted objects over the committed state. Every change can be taken back."""
 
-    def __init__(self, base: Reader) -> None:
+    def __init__(self, base: StoreReader) -> None:
         self._base = base
         self._tables: dict[AnyKind, Table] = {}
         #: Ids whose truth is in the overlay; absent from its table means removed.
         self._covered: dict[AnyKind, set[str]] = {kind: set() for kind in KINDS}
 
     def get(self, kind: type[T], object_id: str) -> T | None:
-        """See `Reader.get`."""
+        """See `StoreReader.get`."""
         if object_id in self._covered[kind]:
             return cast("T | None", self._tables[kind].objects.get(object_id))
         return self._base.get(kind, object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """See `Reader.find`."""
+        """See `StoreReader.find`."""
         covered = self._covered[kind]
         found = self._base.find(kind, **keys)
         if not covered:
@@ -50,7 +50,7 @@ class Overlay:
         return [item for item in found if item.id not in covered] + pending
 
     def all(self, kind: type[T]) -> list[T]:
-        """See `Reader.all`."""
+        """See `StoreReader.all`."""
         return self.find(kind)
 
     def set(self, kind: AnyKind, object_id: str, item: StoreObject | None) -> "Undo":
@@ -90,7 +90,7 @@ class Undo:
 class Transaction:
     """What a function given to `Store.update` reads and writes through. Not to be used after that function returned."""
 
-    _overlay: Overlay
+    _overlay: PendingState
     _now_unix_ms: int
     changes: StoreChanges = field(default_factory=StoreChanges)
     _undo: list[Undo] = field(default_factory=list)
@@ -137,14 +137,14 @@ class Transaction:
 
         Raises:
             ValueError: it has no id.
-            AlreadyExists: its id is in use.
+            DuplicateId: its id is in use.
             NameTaken: its name is in use.
         """
         kind = type(item)
         if not item.id:
             raise ValueError(f"cannot create a {label(kind)} without an id: give it one first")
         if self._overlay.get(kind, item.id) is not None:
-            raise AlreadyExists(label(kind), item.id)
+            raise DuplicateId(label(kind), item.id)
         self._check_unique(kind, item)
         fresh = copy_of(item)
         fresh.meta.Clear()
@@ -158,7 +158,7 @@ class Transaction:
 
         Raises:
             ObjectNotFound: there is no object with its id.
-            OutOfDate: the object was changed since that version.
+            VersionConflict: the object was changed since that version.
             NameTaken: its new name is in use.
             ObjectMutated: it is the store's own object, not a copy.
         """
@@ -170,7 +170,7 @@ class Transaction:
             raise ObjectMutated(label(kind), item.id)
         base_version = item.meta.version_index
         if base_version != current.meta.version_index:
-            raise OutOfDate(label(kind), item.id)
+            raise VersionConflict(label(kind), item.id)
         self._check_unique(kind, item)
         fresh = copy_of(item)
         fresh.meta.CopyFrom(current.meta)

@@ -18,12 +18,9 @@ from orch_proto.defaults import WATCH_QUEUE_EVENTS
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Events were lost, up to this index: read the state again; the events that follow go on from there.
+    """Events were lost, up to this index: read the state again; the events that follow go on from there."""
 
-    Attributes:
-        index: the state now, which the next read sees, is at least this new.
-    """
-
+    #: The state now, which the next read sees, is at least this new.
     index: int
 
 

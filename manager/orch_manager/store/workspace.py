@@ -11,7 +11,7 @@ from typing import Any
 
 from orch_manager.clock import IdSource
 from orch_manager.store.schema import Kind, StoreObject, T, copy_of
-from orch_manager.store.tables import Reader, Table
+from orch_manager.store.tables import StoreReader, Table
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 
@@ -124,4 +124,4 @@ class Workspace:
 
 
 #: What decisions that only read take: the store, a transaction or a workspace.
-__all__ = ["Reader", "Workspace", "WriteListener"]
+__all__ = ["StoreReader", "Workspace", "WriteListener"]

@@ -8,12 +8,9 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Writes:
-    """Of one call.
+    """Of one call."""
 
-    Attributes:
-        any: something was committed for it.
-    """
-
+    #: Something was committed for it.
     any: bool = False
 
 

@@ -11,19 +11,12 @@ from orch_raft.membership import SnapshotMeta
 
 
 class RaftLog:
-    """Entries, and how far they were handed to disk, persisted, committed, handed out and applied.
-
-    Attributes:
-        commit: last index known to be committed.
-        applied: last index that was applied.
-        persisted: last index known to be on this member's disk.
-        snapshot: the newest snapshot of this member.
-        membership_indexes: where entries of kind MEMBERSHIP stand that were not applied yet, in order.
-    """
+    """Entries, and how far they were handed to disk, persisted, committed, handed out and applied."""
 
     def __init__(self, recovered: Recovered, view: LogView | None, memory_bytes: int) -> None:
         self._view = view
         self._memory_bytes = memory_bytes
+        #: The newest snapshot of this member.
         self.snapshot = recovered.snapshot
         self._entries: list[Entry] = []
         #: Bytes of data up to and with the entry at the same place of `_entries`, counted from an arbitrary origin.
@@ -31,10 +24,14 @@ class RaftLog:
         self._base_index = recovered.snapshot.index
         self._base_term = recovered.snapshot.term
         self._base_end = 0
+        #: Where entries of kind MEMBERSHIP stand that were not applied yet, in order.
         self.membership_indexes: list[int] = []
+        #: Last index that was applied.
         self.applied = self._handed_out = self.snapshot.index
         self._take_recovered(recovered.entries)
+        #: Last index known to be committed.
         self.commit = max(self.snapshot.index, min(recovered.hard_state.commit, self.last_index))
+        #: Last index known to be on this member's disk.
         self.persisted = self._handed_to_disk = self.last_index
         self._sliced: tuple[int, int, Sequence[Entry]] = (0, 0, ())
 

@@ -39,40 +39,36 @@ class MessageKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message. Which attributes count depends on its kind; the others keep their defaults.
+    """One message. Which attributes count depends on its kind; the others keep their defaults."""
 
-    Attributes:
-        kind: what it is.
-        sender: raft id it comes from.
-        to: raft id it goes to.
-        term: the sender's term; for PRE_VOTE and a granted PRE_VOTE_ANSWER the term that would be campaigned in.
-        index: APPEND: index of the entry before `entries`. APPEND_ANSWER: last index that is stored and matches, or, if
-            `reject`, the `index` of the refused APPEND. PRE_VOTE, VOTE: the candidate's last index.
-            READ_INDEX_ANSWER: the index to wait for.
-        log_term: term of the entry at `index` in APPEND, PRE_VOTE, VOTE.
-        commit: the leader's commit index in APPEND; in HEARTBEAT never above what the receiver is known to match.
-        entries: of an APPEND. The same object goes to each follower that is sent the same entries, so that a
-            transport may encode it once.
-        reject: an answer that refuses.
-        hint_index: in a refused APPEND_ANSWER, the last index where the logs may agree.
-        hint_term: its term.
-        context: names a read: in READ_INDEX and its answer the reader's own, in HEARTBEAT and its answer the leader's
-            round.
-        snapshot: what a SNAPSHOT covers.
-        transfer: in VOTE, the present leader asked for this election, so its lease does not count.
-    """
-
+    #: What it is.
     kind: MessageKind
+    #: Raft id it comes from.
     sender: int
+    #: Raft id it goes to.
     to: int
+    #: The sender's term; for PRE_VOTE and a granted PRE_VOTE_ANSWER the term that would be campaigned in.
     term: int
+    #: APPEND: index of the entry before `entries`. APPEND_ANSWER: last index that is stored and matches, or, if
+    #: `reject`, the `index` of the refused APPEND. PRE_VOTE, VOTE: the candidate's last index. READ_INDEX_ANSWER: the
+    #: index to wait for.
     index: int = 0
+    #: Term of the entry at `index` in APPEND, PRE_VOTE, VOTE.
     log_term: int = 0
+    #: The leader's commit index in APPEND; in HEARTBEAT never above what the receiver is known to match.
     commit: int = 0
+    #: Of an APPEND. The same object goes to each follower that is sent the same entries, so that a transport may encode
+    #: it once.
     entries: Sequence[Entry] = ()
+    #: An answer that refuses.
     reject: bool = False
+    #: In a refused APPEND_ANSWER, the last index where the logs may agree.
     hint_index: int = 0
+    #: Its term.
     hint_term: int = 0
+    #: Names a read: in READ_INDEX and its answer the reader's own, in HEARTBEAT and its answer the leader's round.
     context: bytes = b""
+    #: What a SNAPSHOT covers.
     snapshot: SnapshotMeta | None = None
+    #: In VOTE, the present leader asked for this election, so its lease does not count.
     transfer: bool = False

@@ -16,19 +16,7 @@ class Pace(Enum):
 
 
 class Progress:
-    """One follower, learner or the leader itself.
-
-    Attributes:
-        match: last index known to be on its disk and the same as the leader's.
-        next_index: first index to send.
-        pace: how it is sent to.
-        pending_snapshot: index of the snapshot on its way.
-        probe_sent: an APPEND went out in PROBE and was not answered.
-        inflight: last index of each unanswered APPEND, in REPLICATE.
-        contact_tick: when it was last heard of.
-        commit_sent: the commit index that it was told of.
-        read_round: the last round of reads that it confirmed.
-    """
+    """One follower, learner or the leader itself."""
 
     __slots__ = (
         "commit_sent",
@@ -45,14 +33,23 @@ class Progress:
 
     def __init__(self, raft_id: int, next_index: int, contact_tick: int) -> None:
         self.raft_id = raft_id
+        #: Last index known to be on its disk and the same as the leader's.
         self.match = 0
+        #: First index to send.
         self.next_index = next_index
+        #: How it is sent to.
         self.pace = Pace.PROBE
+        #: Index of the snapshot on its way.
         self.pending_snapshot = 0
+        #: An APPEND went out in PROBE and was not answered.
         self.probe_sent = False
+        #: Last index of each unanswered APPEND, in REPLICATE.
         self.inflight: deque[int] = deque()
+        #: When it was last heard of.
         self.contact_tick = contact_tick
+        #: The commit index that it was told of.
         self.commit_sent = 0
+        #: The last round of reads that it confirmed.
         self.read_round = 0
 
     def _enter(self, pace: Pace) -> None:

@@ -13,16 +13,13 @@ from orch_raft.membership import Membership, SnapshotMeta
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What a member had on disk.
+    """What a member had on disk."""
 
-    Attributes:
-        hard_state: the latest one; `HardState()` for a member that joins.
-        snapshot: the newest one, from which the state machine was restored. A joiner has none: `NO_SNAPSHOT`.
-        entries: those of the log in order, without gaps. They may begin at or before the snapshot's index, or be none.
-    """
-
+    #: The latest one; `HardState()` for a member that joins.
     hard_state: HardState
+    #: The newest one, from which the state machine was restored. A joiner has none: `NO_SNAPSHOT`.
     snapshot: SnapshotMeta
+    #: Those of the log in order, without gaps. They may begin at or before the snapshot's index, or be none.
     entries: Sequence[Entry] = ()
 
 
@@ -69,14 +66,11 @@ class RefusalReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Nothing was done, and nothing of it will take effect.
+    """Nothing was done, and nothing of it will take effect."""
 
-    Attributes:
-        reason: the class of reason.
-        detail: a clause for people, such as "it is no member".
-    """
-
+    #: The class of reason.
     reason: RefusalReason
+    #: A clause for people, such as "it is no member".
     detail: str = ""
 
     def __str__(self) -> str:
@@ -85,59 +79,53 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """How the leader sees another member.
+    """How the leader sees another member."""
 
-    Attributes:
-        raft_id: which one.
-        match: last index known to be on its disk.
-        pace: how it is sent to.
-        reachable: it was heard of within an election timeout.
-        silent_ticks: since it was heard of, or since the leader began to lead.
-    """
-
+    #: Which one.
     raft_id: int
+    #: Last index known to be on its disk.
     match: int
+    #: How it is sent to.
     pace: Pace
+    #: It was heard of within an election timeout.
     reachable: bool
+    #: Since it was heard of, or since the leader began to lead.
     silent_ticks: int
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """One turn's work for the driver, in the order of the attributes. See `RaftNode` for the rules.
+    """One turn's work for the driver, in the order of the attributes. See `RaftNode` for the rules."""
 
-    Attributes:
-        hard_state: changed term, vote or commit, to be written before `entries` in the same batch. None: unchanged.
-        snapshot: one that arrived and counts: make it the member's snapshot, reset the log to go on after it, restore
-            the state machine from it, then call `RaftNode.snapshot_persisted`.
-        entries: to append. One at or before an index written earlier replaces that one and all after it.
-        must_sync: term, vote, entries or snapshot changed. When False a changed commit index may be written without a
-            sync, or with the next batch.
-        messages: may leave at once.
-        messages_after_sync: may leave only when this and every earlier Ready are on stable storage.
-        committed: entries to apply, in order, each once.
-        reads: confirmed reads of this member.
-        refused_reads: contexts of reads of this member that found no leader to confirm them; ask again.
-        role: what this member is now.
-        term: its term.
-        leader_id: who leads in that term, 0 while unknown.
-        removed: this member was removed from the cluster, for good.
-        last_index: last entry of the log, with this Ready's entries.
-        last_term: its term.
-    """
-
+    #: Changed term, vote or commit, to be written before `entries` in the same batch. None: unchanged.
     hard_state: HardState | None
+    #: One that arrived and counts: make it the member's snapshot, reset the log to go on after it, restore the state
+    #: machine from it, then call `RaftNode.snapshot_persisted`.
     snapshot: SnapshotMeta | None
+    #: To append. One at or before an index written earlier replaces that one and all after it.
     entries: Sequence[Entry]
+    #: Term, vote, entries or snapshot changed. When False a changed commit index may be written without a sync, or with
+    #: the next batch.
     must_sync: bool
+    #: May leave at once.
     messages: Sequence[Message]
+    #: May leave only when this and every earlier Ready are on stable storage.
     messages_after_sync: Sequence[Message]
+    #: Entries to apply, in order, each once.
     committed: Sequence[Entry]
+    #: Confirmed reads of this member.
     reads: Sequence[ConfirmedRead]
+    #: Contexts of reads of this member that found no leader to confirm them; ask again.
     refused_reads: Sequence[bytes]
+    #: What this member is now.
     role: Role
+    #: Its term.
     term: int
+    #: Who leads in that term, 0 while unknown.
     leader_id: int
+    #: This member was removed from the cluster, for good.
     removed: bool
+    #: Last entry of the log, with this Ready's entries.
     last_index: int
+    #: Its term.
     last_term: int

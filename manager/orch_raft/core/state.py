@@ -15,20 +15,17 @@ from orch_raft.membership import Membership, SnapshotMeta
 
 @dataclass(slots=True)
 class Outbox:
-    """What the next Ready will hold, beside what the log says.
+    """What the next Ready will hold, beside what the log says."""
 
-    Attributes:
-        messages: may leave at once.
-        after_sync: may leave once what they depend on is on disk.
-        reads: confirmed reads of this member.
-        refused_reads: reads of this member that found no leader.
-        snapshot: one to install.
-    """
-
+    #: May leave at once.
     messages: list[Message] = field(default_factory=list)
+    #: May leave once what they depend on is on disk.
     after_sync: list[Message] = field(default_factory=list)
+    #: Confirmed reads of this member.
     reads: list[ConfirmedRead] = field(default_factory=list)
+    #: Reads of this member that found no leader.
     refused_reads: list[bytes] = field(default_factory=list)
+    #: One to install.
     snapshot: SnapshotMeta | None = None
 
     def clear(self) -> None:
@@ -42,31 +39,25 @@ class Outbox:
 
 @dataclass(slots=True)
 class ReadRequest:
-    """A read that waits on the leader.
+    """A read that waits on the leader."""
 
-    Attributes:
-        context: the reader's name for it.
-        reader_id: the member that asked.
-    """
-
+    #: The reader's name for it.
     context: bytes
+    #: The member that asked.
     reader_id: int
 
 
 @dataclass(slots=True)
 class ReadQueue:
-    """Reads on the leader (`reads`).
+    """Reads on the leader (`reads`)."""
 
-    Attributes:
-        waiting: those that joined no round yet.
-        confirming: those of the round under way.
-        round: number of the latest round of this leadership.
-        index: the commit index when it began.
-    """
-
+    #: Those that joined no round yet.
     waiting: list[ReadRequest] = field(default_factory=list)
+    #: Those of the round under way.
     confirming: list[ReadRequest] = field(default_factory=list)
+    #: Number of the latest round of this leadership.
     round: int = 0
+    #: The commit index when it began.
     index: int = 0
 
 

@@ -18,7 +18,7 @@ from orch_raft.errors import DurabilityLost, LogCorrupt
 from orch_raft.limits import EngineOptions
 from orch_raft.log.files import Files
 from orch_raft.log.keys import Keyring
-from orch_raft.log.records import Batch, Entry, HardState, ReceivedMark, encoded_bytes
+from orch_raft.log.records import Entry, HardState, ReceivedMark, WriteBatch, encoded_bytes
 from orch_raft.log.segment import (
     ASIDE_SUFFIX,
     HEADER_BYTES,
@@ -33,16 +33,13 @@ from orch_raft.log.snapshots import FOUNDING_INDEX
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLog:
-    """What the disk held.
+    """What the disk held."""
 
-    Attributes:
-        hard_state: the latest one.
-        entries: in order, without gaps; the first may stand at or before the snapshot's index.
-        received: the latest snapshot that the log began anew after.
-    """
-
+    #: The latest one.
     hard_state: HardState
+    #: In order, without gaps; the first may stand at or before the snapshot's index.
     entries: tuple[Entry, ...]
+    #: The latest snapshot that the log began anew after.
     received: ReceivedMark | None = None
 
 
@@ -58,15 +55,12 @@ class _Kept:
 
 @dataclass(frozen=True, slots=True)
 class LogContents:
-    """What the segments were found to hold, before anything is repaired.
+    """What the segments were found to hold, before anything is repaired."""
 
-    Attributes:
-        names: every file in the folder.
-        received: the latest snapshot that the log began anew after.
-    """
-
+    #: Every file in the folder.
     names: tuple[str, ...]
     segments: tuple[SegmentContents, ...]
+    #: The latest snapshot that the log began anew after.
     received: ReceivedMark | None
 
 
@@ -168,10 +162,10 @@ class DurableLog:
         if hard_state is not None:
             self._hard_state = hard_state
         first, rest = self._split(entries)
-        self._write(Batch(hard_state, first, received))
+        self._write(WriteBatch(hard_state, first, received))
         while rest:
             first, rest = self._split(rest)
-            self._write(Batch(None, first))
+            self._write(WriteBatch(None, first))
 
     def _split(self, entries: Sequence[Entry]) -> tuple[tuple[Entry, ...], Sequence[Entry]]:
         """The entries of one batch, and the others."""
@@ -184,13 +178,13 @@ class DurableLog:
                 return tuple(entries[:position]), entries[position:]
         return tuple(entries[: self._options.max_batch_entries]), entries[self._options.max_batch_entries :]
 
-    def _write(self, batch: Batch) -> None:
+    def _write(self, batch: WriteBatch) -> None:
         started_s = time.monotonic()
         try:
             if self._writer is None or not self._writer.has_room(encoded_bytes(batch)):
                 self._roll()
                 # A segment must be understood without those before it, which may be removed.
-                batch = Batch(self._hard_state, batch.entries, batch.received)
+                batch = WriteBatch(self._hard_state, batch.entries, batch.received)
             assert self._writer is not None
             size_bytes = self._writer.append(batch)
         except OSError as error:
@@ -218,7 +212,7 @@ class DurableLog:
         except OSError as error:
             self._failed = DurabilityLost(f"write to the log in {self._folder}", error)
             raise self._failed from error
-        self._write(Batch(self._hard_state, ()))
+        self._write(WriteBatch(self._hard_state, ()))
 
     def release(self, through_index: int) -> None:
         """Remove the segments that hold no entry after an index.

@@ -45,14 +45,11 @@ class Fault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A good frame.
+    """A good frame."""
 
-    Attributes:
-        plain: the decrypted body.
-        end_offset: where the next frame begins.
-    """
-
+    #: The decrypted body.
     plain: bytes
+    #: Where the next frame begins.
     end_offset: int
 
 

@@ -24,12 +24,9 @@ SALT_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The data keys by id.
+    """The data keys by id."""
 
-    Attributes:
-        current_id: id of the key that encrypts.
-    """
-
+    #: Id of the key that encrypts.
     current_id: bytes
     _keys: dict[bytes, bytes] = field(repr=False)
 

@@ -13,7 +13,7 @@ from orch_raft.errors import MemberFileCorrupt
 from orch_raft.log.files import Files
 
 
-class Stage(Enum):
+class MemberPhase(Enum):
     """How far a state folder has come."""
 
     #: A cluster is being founded here; without a snapshot there is nothing in it, and founding can be repeated.
@@ -29,7 +29,7 @@ class MemberFile:
     """Who works in the folder."""
 
     raft_id: int
-    stage: Stage
+    stage: MemberPhase
 
     def write(self, files: Files, path: Path) -> None:
         """Put this in the place of what the file says. Raises OSError."""
@@ -62,6 +62,6 @@ class MemberFile:
             raft_id, stage, checksum = raw.decode().split()
             if int(checksum, 16) != crc32(f"{raft_id} {stage}".encode()):
                 raise MemberFileCorrupt(path)
-            return cls(int(raft_id, 16), Stage(stage))
+            return cls(int(raft_id, 16), MemberPhase(stage))
         except ValueError:
             raise MemberFileCorrupt(path) from None

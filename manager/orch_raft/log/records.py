@@ -28,16 +28,13 @@ class EntryKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a member must not forget (Raft paper, figure 2).
+    """What a member must not forget (Raft paper, figure 2)."""
 
-    Attributes:
-        term: the latest term it has seen.
-        vote: raft id it voted for in that term, 0 for none.
-        commit: an index known to be committed; a hint, never ahead of the truth.
-    """
-
+    #: The latest term it has seen.
     term: int = 0
+    #: Raft id it voted for in that term, 0 for none.
     vote: int = 0
+    #: An index known to be committed; a hint, never ahead of the truth.
     commit: int = 0
 
 
@@ -64,7 +61,7 @@ class ReceivedMark:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class WriteBatch:
     """What is written with one sync."""
 
     hard_state: HardState | None
@@ -76,7 +73,7 @@ class BatchFormatError(ValueError):
     """Decrypted bytes are not a batch."""
 
 
-def encode_batch(batch: Batch) -> bytes:
+def encode_batch(batch: WriteBatch) -> bytes:
     """The plain bytes of a batch."""
     parts: list[bytes] = []
     if (state := batch.hard_state) is not None:
@@ -89,7 +86,7 @@ def encode_batch(batch: Batch) -> bytes:
     return b"".join(parts)
 
 
-def decode_batch(plain: bytes) -> Batch:
+def decode_batch(plain: bytes) -> WriteBatch:
     """The batch in plain bytes.
 
     Raises:
@@ -122,9 +119,9 @@ def decode_batch(plain: bytes) -> Batch:
                 raise BatchFormatError(f"unexpected record of type {tag}")
     except (struct.error, ValueError) as error:
         raise BatchFormatError(str(error)) from error
-    return Batch(hard_state, tuple(entries), received)
+    return WriteBatch(hard_state, tuple(entries), received)
 
 
-def encoded_bytes(batch: Batch) -> int:
+def encoded_bytes(batch: WriteBatch) -> int:
     """An upper bound of the size of `encode_batch`, hard state and mark included."""
     return _HARD_STATE.size + _RECEIVED.size + sum(_ENTRY.size + len(entry.data) for entry in batch.entries)

@@ -16,7 +16,7 @@ from orch_raft.errors import LogCorrupt
 from orch_raft.log.files import Files, WritableFile
 from orch_raft.log.frames import Fault, Frame, FrameCodec, sealed_bytes
 from orch_raft.log.keys import Keyring, new_salt
-from orch_raft.log.records import Batch, BatchFormatError, decode_batch, encode_batch
+from orch_raft.log.records import BatchFormatError, WriteBatch, decode_batch, encode_batch
 
 _HEADER = struct.Struct(">8sI8s16sQQ8xI")
 HEADER_BYTES = _HEADER.size
@@ -44,22 +44,19 @@ class _Header:
 
 @dataclass(frozen=True, slots=True)
 class SegmentContents:
-    """What a segment was found to hold.
-
-    Attributes:
-        batches: in order.
-        end_offset: where its last frame ends.
-        size_bytes: of the file, unwritten space included.
-        torn: whether a write that was cut short stands after the last frame.
-    """
+    """What a segment was found to hold."""
 
     path: Path
     number: int
     key_id: bytes
     first_sequence: int
-    batches: tuple[Batch, ...]
+    #: In order.
+    batches: tuple[WriteBatch, ...]
+    #: Where its last frame ends.
     end_offset: int
+    #: Of the file, unwritten space included.
     size_bytes: int
+    #: Whether a write that was cut short stands after the last frame.
     torn: bool
 
     @property
@@ -90,7 +87,7 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
     raw = files.read(path)
     header = _read_header(raw, path)
     codec = FrameCodec(keyring.cipher(header.key_id, header.salt, _PURPOSE, path), header.salt)
-    batches: list[Batch] = []
+    batches: list[WriteBatch] = []
     offset = HEADER_BYTES
     written_end = len(raw.rstrip(b"\0"))
     while True:
@@ -149,7 +146,7 @@ class SegmentWriter:
         """Whether a batch of a size fits."""
         return self._offset + sealed_bytes(plain_bytes) <= self._size_bytes
 
-    def append(self, batch: Batch) -> int:
+    def append(self, batch: WriteBatch) -> int:
         """Write one batch and sync it; return its size on disk."""
         frame = self._codec.seal(encode_batch(batch), self._offset, self.sequence)
         self._file.write(self._offset, frame)

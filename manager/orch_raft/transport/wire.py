@@ -2,7 +2,7 @@
 
 from orch_proto import raft_pb2
 from orch_raft.core.messages import Message, MessageKind
-from orch_raft.log.records import Batch, BatchFormatError, Entry, decode_batch, encode_batch
+from orch_raft.log.records import BatchFormatError, Entry, WriteBatch, decode_batch, encode_batch
 from orch_raft.membership import Membership, SnapshotMeta
 
 
@@ -36,7 +36,7 @@ class Encoder:
         if message.entries:
             if message.entries is not self._entries:
                 self._entries = message.entries
-                self._encoded = encode_batch(Batch(None, tuple(message.entries)))
+                self._encoded = encode_batch(WriteBatch(None, tuple(message.entries)))
             wire.entries = self._encoded
         if message.snapshot is not None:
             wire.snapshot.CopyFrom(encode_meta(message.snapshot))

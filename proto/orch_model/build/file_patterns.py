@@ -17,13 +17,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+#: Lines with wildcards of one `.dockerignore`: each is tried for each file.
 PATTERNS_MAX = 1000
-"""Lines with wildcards of one `.dockerignore`: each is tried for each file."""
+#: Its lines in all: names without wildcards are looked up.
 RULES_MAX = 100_000
-"""Its lines in all: names without wildcards are looked up."""
 PATTERN_CHARACTERS_MAX = 4096
+#: Expressions that one line may stand for: each `**` inside of a name doubles them.
 _WAYS_MAX = 8
-"""Expressions that one line may stand for: each `**` inside of a name doubles them."""
 _DEEP = re.compile(r"(?<!\\)\*\*+")
 _WILD = re.compile(r"[*?\[\\]")
 _NAME_ENDS = r"(?=/|\Z)"

@@ -29,20 +29,20 @@ if TYPE_CHECKING:
     from typing import Any
 
 VERSION = 1
+#: Beside the manager's socket of the same node.
 SOCKET_NAME = "build.sock"
-"""Beside the manager's socket of the same node."""
 
 WISH, NEED, PART, LAST = b"W", b"N", b"P", b"L"
 EVENT, RESULT, FAILURE = b"E", b"R", b"F"
 AGENT_OPEN, AGENT_DATA, AGENT_CLOSE = b"O", b"D", b"C"
 
+#: The most of a file in one frame.
 PART_BYTES = 1024 * 1024
-"""The most of a file in one frame."""
+#: The listings of the largest folders.
 FRAME_BYTES_MAX = 128 * 1024 * 1024
-"""The listings of the largest folders."""
 ENTRIES_MAX = 200_000
+#: The files of a build's folders.
 CONTEXT_BYTES_MAX = 4 * 1024**3
-"""The files of a build's folders."""
 DOCKERFILE_BYTES_MAX = 1024 * 1024
 
 _HEAD_BYTES = 5
@@ -52,7 +52,7 @@ class SessionBroken(Exception):  # noqa: N818 -- it says what happened
     """Raised when the other side has gone, or says what it may not."""
 
 
-class Session:
+class BuildSession:
     """One side of a build's conversation.
 
     Args:

@@ -32,7 +32,7 @@ def allows_cloud_metadata(spec: NetworkSpec) -> bool:
     return spec.driver_options.get(CLOUD_METADATA) == "true"
 
 
-def needs_of(spec: NetworkSpec) -> tuple[str, ...]:
+def required_features(spec: NetworkSpec) -> tuple[str, ...]:
     """What a network needs of a node; empty when any will do."""
     if spec.driver in DIRECT_DRIVERS:
         return spec.driver, f"{LINK}{spec.driver_options.get('parent', '')}"

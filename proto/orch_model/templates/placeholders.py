@@ -16,6 +16,7 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.specs_pb2 import ServiceSpec
 
+#: What a placeholder may name, after its dot.
 FACTS: Final = frozenset(
     {
         "Node.ID",
@@ -29,7 +30,6 @@ FACTS: Final = frozenset(
         "Task.Slot",
     }
 )
-"""What a placeholder may name, after its dot."""
 #: RFC 1035, section 2.3.4.
 _DNS_LABEL_BYTES: Final = 63
 _ANY = re.compile(r"\{\{.*?\}\}")

@@ -12,11 +12,11 @@ from typing import Any, cast
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
 from orch_agent.task.completions import Completions
-from orch_agent.task.controller import Surroundings, TaskController, now_ms
+from orch_agent.task.controller import TaskContext, TaskController, now_ms
 from orch_agent.task.dependencies import Needs
 from orch_agent.task.health import HealthPlan
-from orch_agent.task.preparation import Preparation, Prepared
-from orch_agent.task.record import Record, Records
+from orch_agent.task.preparation import Preparation, PreparedTask
+from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.plan import OverlayRootfs
@@ -84,18 +84,18 @@ class ScriptedPreparation:
         """What the node holds, as scripted."""
         return self.held
 
-    async def prepare(self, task: objects.Task, needs: Needs) -> Prepared:
+    async def prepare(self, task: objects.Task, needs: Needs) -> PreparedTask:
         """As scripted; notes with what."""
         self.prepared_with.append(needs)
         return await self.recall(task)
 
-    async def recall(self, _task: objects.Task) -> Prepared:
+    async def recall(self, _task: objects.Task) -> PreparedTask:
         """As scripted."""
         if self.never:
             await asyncio.get_running_loop().create_future()
         if self.failure is not None:
             raise self.failure
-        return Prepared("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s, 0.0)
+        return PreparedTask("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s, 0.0)
 
     def release_network(self, _task: objects.Task) -> None:
         """Notes it."""
@@ -144,14 +144,14 @@ def make_life(
     recorded: types.TaskStatus | None = None,
     found: ContainerView | None = None,
     remembered: Needs | None = None,
-    record: Record | None = None,
+    record: TaskRecord | None = None,
 ) -> Life:
     runtime = runtime or ScriptedRuntime()
     remembered = remembered or Needs()
     preparation = preparation or ScriptedPreparation()
     reported: list[types.TaskStatus] = []
-    records = Records(folder)
-    around = Surroundings(
+    records = TaskRecords(folder)
+    around = TaskContext(
         node_id="n1",
         runtime=cast("Runtime", runtime),
         preparation=cast("Preparation", preparation),
@@ -162,7 +162,7 @@ def make_life(
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))
     if recorded is not None:
         records.write_task(task, remembered)
-        record = Record(task, recorded, remembered)
+        record = TaskRecord(task, recorded, remembered)
     controller = TaskController(task, around, record=record, found=found)
     runtime.controller = controller
     return Life(controller, runtime, preparation, reported)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.daemon.address_change import Interfaces, Origin, choose_address
+from orch_agent.daemon.address_change import Interfaces, JoinAddress, choose_address
 
 
 @pytest.mark.parametrize(
@@ -20,4 +20,4 @@ from orch_agent.daemon.address_change import Interfaces, Origin, choose_address
 )
 def test_choice_of_address(current: str, interfaces: Interfaces, expected: str) -> None:
     """A node keeps its address while it can, and otherwise takes the closest one on the same interface."""
-    assert choose_address(current, Origin("192.0.2.1", "eth1"), interfaces) == expected
+    assert choose_address(current, JoinAddress("192.0.2.1", "eth1"), interfaces) == expected

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.controller import now_ms
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_agent.worker import offline_restarts, worker
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -273,7 +273,7 @@ def test_an_end_that_was_told_stays_told_over_a_restart_of_the_agent(tmp_path: P
             standing_in.cancel()
 
     play(scenario)
-    assert Records(tmp_path).load()[0].told
+    assert TaskRecords(tmp_path).load()[0].told
 
 
 def test_a_long_chain_of_failures_alone_stays_short(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.binds import BindRefused, BindSource, bind_mount, check_source
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_model import privileges
 from orch_model.node_policy import Policy
 from orch_proto.dispatcher_pb2 import AssignedPolicy
@@ -82,5 +82,5 @@ def test_replaceable_device_paths_need_privileged() -> None:
 def test_the_policy_survives_a_restart_of_the_agent(tmp_path: Path) -> None:
     """An agent without a leader applies the rules that it received last."""
     policy = AssignedPolicy(node=PolicyRules(deny=["bind:/srv"]))
-    Records(tmp_path / "tasks").set_policy(policy)
-    assert Records(tmp_path / "tasks").policy == policy
+    TaskRecords(tmp_path / "tasks").set_policy(policy)
+    assert TaskRecords(tmp_path / "tasks").policy == policy

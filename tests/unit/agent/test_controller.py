@@ -15,7 +15,7 @@ from orch_agent.task import controller, record
 from orch_agent.task.controller import now_ms
 from orch_agent.task.dependencies import Needs
 from orch_agent.task.health import HealthPlan
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from unit.agent.scripted import ScriptedPreparation, ScriptedRuntime, make_life, play
@@ -327,7 +327,7 @@ def test_a_wanted_end_that_the_agent_did_not_live_to_see_is_no_failure(tmp_path:
         await asyncio.wait({living})
         end = ContainerExit(143, oom_killed=False, finished_at_unix_ms=now_ms())
         next_life = make_life(
-            tmp_path, record=Records(tmp_path).load()[0], found=ContainerView("t1", 4711, now_ms(), end)
+            tmp_path, record=TaskRecords(tmp_path).load()[0], found=ContainerView("t1", 4711, now_ms(), end)
         )
         await next_life.controller.run()
         assert next_life.states == ["SHUTDOWN"]
@@ -356,7 +356,7 @@ def test_a_full_disk_ends_no_task_and_loses_no_end(tmp_path: Path, monkeypatch: 
         assert life.runtime.deleted == 0
         monkeypatch.undo()
         await living
-        (remembered,) = Records(tmp_path).load()
+        (remembered,) = TaskRecords(tmp_path).load()
         assert remembered.status is not None
         assert remembered.status.container.exit_code == 7
         assert life.runtime.deleted == 1

@@ -11,7 +11,14 @@ from typing import Any
 
 import pytest
 
-from orch_agent.containers.copy_worker import CopyFailedError, Destination, Unpacker, base_name, copy_in, copy_out
+from orch_agent.containers.copy_worker import (
+    ContainerUnpacker,
+    CopyFailedError,
+    Destination,
+    base_name,
+    copy_in,
+    copy_out,
+)
 from unit.images import archives
 
 WISH: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
@@ -158,7 +165,7 @@ def test_a_fifo_put_in_a_files_place_gets_nothing(root: tuple[Path, int]) -> Non
     folder, descriptor = root
     os.mkfifo(folder / "data/f")
     reader = os.open(folder / "data/f", os.O_RDONLY | os.O_NONBLOCK)
-    unpacker = Unpacker(descriptor, Destination("/data/f", "f", in_place=True), keep_owners=True)
+    unpacker = ContainerUnpacker(descriptor, Destination("/data/f", "f", in_place=True), keep_owners=True)
     with tarfile.open(fileobj=tar_of(("f", b"secret"))) as tar, pytest.raises(CopyFailedError, match="regular file"):
         unpacker.place_all(tar)
     assert os.read(reader, 10) == b""

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.host.membership import Membership, NodeStateFile
+from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.observability.logs import parse_record
 from orch_agent.task.dependencies import Needs
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.store import VolumeStore
 from orch_cli.contexts import Context, ContextStore
 from orch_cli.errors import CliError
@@ -79,7 +79,7 @@ def test_image_table(tmp_path: Path, damage: Damage) -> None:
 
 def test_task_record(tmp_path: Path, damage: Damage) -> None:
     """A damaged task is dropped. A task with a damaged status still counts as started."""
-    records = Records(tmp_path)
+    records = TaskRecords(tmp_path)
     for name in "ab":
         task = Task(id=name, desired_state=TASK_STATE_RUNNING)
         task.spec.container.image = "image"
@@ -93,7 +93,7 @@ def test_task_record(tmp_path: Path, damage: Damage) -> None:
 def test_membership(tmp_path: Path, damage: Damage) -> None:
     """A damaged membership is an error that names the file."""
     state = NodeStateFile(tmp_path)
-    state.save(Membership("n", "c", "127.0.0.1:1", "127.0.0.1:1", "127.0.0.1", ()))
+    state.save(NodeMembership("n", "c", "127.0.0.1:1", "127.0.0.1:1", "127.0.0.1", ()))
     damage(tmp_path / "node.json")
     with pytest.raises(FailedPrecondition, match=r"node\.json"):
         state.load()

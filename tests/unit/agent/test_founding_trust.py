@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from orch_agent.daemon.bootstrap_trust import found_trust
-from orch_agent.host.membership import Membership
+from orch_agent.host.membership import NodeMembership
 from orch_rpc.certificates import CertificateRole, digest, is_issued_by
 from orch_rpc.tokens import parse_token
 
-FOUNDER = Membership("node1", "cluster1", "10.0.0.1:2377", "0.0.0.0:2377", "10.0.0.1", ("10.0.0.1:2377",))
+FOUNDER = NodeMembership("node1", "cluster1", "10.0.0.1:2377", "0.0.0.0:2377", "10.0.0.1", ("10.0.0.1:2377",))
 
 
 def test_the_founder_has_a_managers_certificate_of_its_own_root() -> None:

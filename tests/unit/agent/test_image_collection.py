@@ -15,7 +15,7 @@ from orch_agent.image_jobs import gc
 from orch_agent.image_jobs.gc import YOUNG_S, Collected, CollectionRefused, DiskUse, ImageCollection, WaterMarks
 from orch_images import digests, reference
 from orch_images.model import ConfigDocument, ImageConfig, write_config
-from orch_images.step_cache import Step
+from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 
@@ -102,7 +102,7 @@ def test_unnamed_then_the_build_cache_then_the_longest_unused(scene: Scene) -> N
     unnamed = scene.add("", "a", 5_000)
     oldest = scene.add("oldest:1", "b", 9_000)
     newer = scene.add("newer:1", "c", 4_000)
-    scene.store.steps.put("0" * 64, Step(scene.store.resolve("newer:1").chain_ids[0], "", ""), 1)
+    scene.store.steps.put("0" * 64, CachedStep(scene.store.resolve("newer:1").chain_ids[0], "", ""), 1)
     scene.other_bytes = 600
     collected = scene.check()
     assert collected is not None
@@ -162,7 +162,7 @@ def test_pruning_by_hand(scene: Scene) -> None:
     """Images without a name; with all, those with one and the build cache too; never what is wanted."""
     unnamed, named, wanted = scene.add("", "a", 1), scene.add("named:1", "b", 1), scene.add("wanted:1", "c", 1)
     scene.wanted = {wanted}
-    scene.store.steps.put("0" * 64, Step(scene.store.resolve("named:1").chain_ids[0], "", ""), 1)
+    scene.store.steps.put("0" * 64, CachedStep(scene.store.resolve("named:1").chain_ids[0], "", ""), 1)
     assert scene.prune(named=False).deleted == (unnamed,)
     assert len(list(scene.store.steps.records())) == 1
     pruned = scene.prune(named=True)

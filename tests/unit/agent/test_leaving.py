@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.task.draining import Departure, has_clients
-from orch_agent.task.preparation import Prepared
+from orch_agent.task.preparation import PreparedTask
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from unit.agent.scripted import ScriptedPreparation, make_life, play
@@ -24,10 +24,10 @@ class Patient(ScriptedPreparation):
 
     delay_s: float = 3600.0
 
-    async def recall(self, task: objects.Task) -> Prepared:
+    async def recall(self, task: objects.Task) -> PreparedTask:
         """As scripted."""
         made = await super().recall(task)
-        return Prepared(made.image_id, made.request, made.health, made.stop_signal, made.stop_grace_s, self.delay_s)
+        return PreparedTask(made.image_id, made.request, made.health, made.stop_signal, made.stop_grace_s, self.delay_s)
 
 
 @pytest.mark.parametrize("at_once", [False, True])

@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 
 from orch_agent.observability import logs
-from orch_agent.observability.logs import LogReader, Record, log_files, parse_record, stream_records
+from orch_agent.observability.logs import LogEntry, LogReader, log_files, parse_record, stream_records
 from orch_proto import node_pb2 as calls
 
 
@@ -19,7 +19,7 @@ def options(**fields: object) -> calls.LogsOptions:
     return calls.LogsOptions(**{"tail_lines": -1, **fields})  # type: ignore[arg-type]
 
 
-def wanted_records(path: Path, wish: calls.LogsOptions) -> list[Record]:
+def wanted_records(path: Path, wish: calls.LogsOptions) -> list[LogEntry]:
     reader = LogReader(path)
     found = list(logs.wanted_records(reader, wish))
     reader.close()

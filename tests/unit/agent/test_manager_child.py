@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.daemon import manager_process
-from orch_agent.daemon.manager_process import Beginning, ManagerChild, ManagerSettings
+from orch_agent.daemon.manager_process import ManagerChild, ManagerSettings, ManagerStartup
 
 STUBBORN = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
 
@@ -21,7 +21,7 @@ def test_a_manager_that_is_told_twice_to_stop_is_waited_for(tmp_path: Path, monk
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group, asyncio.timeout(20):
-            manager = ManagerChild(ManagerSettings(tmp_path, tmp_path, "n", "", "", "", ""), Beginning(), group)
+            manager = ManagerChild(ManagerSettings(tmp_path, tmp_path, "n", "", "", "", ""), ManagerStartup(), group)
             while not started.exists():  # noqa: ASYNC110 -- a file tells nobody
                 await asyncio.sleep(0.01)
             pid = manager._child.pid

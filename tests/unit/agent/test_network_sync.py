@@ -194,18 +194,15 @@ def test_the_proxy_stands_before_tcp_ports_of_the_mesh() -> None:
 
 
 class NotedLink:
-    """A network process that notes what it is told.
-
-    Attributes:
-        status: what it answers when it is asked for that.
-        on_call: told of each operation before it is noted.
-    """
+    """A network process that notes what it is told."""
 
     connected = True
 
     def __init__(self, status: dict[str, Any] | None = None) -> None:
         self.told: list[tuple[str, dict[str, Any]]] = []
+        #: What it answers when it is asked for that.
         self.status = status or {}
+        #: Told of each operation before it is noted.
         self.on_call: Callable[[str], None] = lambda _operation: None
 
     async def call(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:

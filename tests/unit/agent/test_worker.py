@@ -12,10 +12,10 @@ from orch_agent.errors import LinkLost
 from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
 from orch_agent.task.completions import Completions
-from orch_agent.task.controller import Surroundings, now_ms
+from orch_agent.task.controller import TaskContext, now_ms
 from orch_agent.task.dependencies import Needs, from_bytes, to_bytes
 from orch_agent.task.preparation import Preparation
-from orch_agent.task.record import Records
+from orch_agent.task.record import TaskRecords
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -91,7 +91,7 @@ class Node:
     worker: Worker
     runtime: ScriptedNode
     preparation: ScriptedStores
-    records: Records
+    records: TaskRecords
     reporter: StatusReporter
 
     async def until(self, task_id: str, state: types.TaskState.ValueType) -> None:
@@ -107,8 +107,8 @@ class Node:
 
 
 def make_node(folder: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) -> Node:
-    records, reporter, preparation = Records(folder), StatusReporter(), ScriptedStores()
-    around = Surroundings(
+    records, reporter, preparation = TaskRecords(folder), StatusReporter(), ScriptedStores()
+    around = TaskContext(
         node_id="n1",
         runtime=cast("Runtime", runtime),
         preparation=cast("Preparation", preparation),
@@ -145,7 +145,7 @@ def assigned(*tasks: objects.Task) -> dispatcher.AssignmentSet:
 
 def remember(folder: Path, task: objects.Task, state: types.TaskState.ValueType) -> None:
     """What a former agent left behind of a task."""
-    records = Records(folder)
+    records = TaskRecords(folder)
     records.write_task(task, Needs())
     records.write_status(task.id, types.TaskStatus(state=state))
 

@@ -10,10 +10,10 @@ from orch_agent.image_jobs import step_containers
 from orch_images.build import secret_files
 from orch_images.build.build_cache import BuildCache
 from orch_images.build.cache_mounts import CacheMounts
-from orch_images.build.contexts import ContextStore
+from orch_images.build.contexts import BuildContextStore
 from orch_images.dockerfile.mount_specs import MountSpec
 from orch_images.model import ConfigDocument, ImageConfig, write_config
-from orch_images.step_cache import Step
+from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 
 
@@ -30,7 +30,7 @@ def a_step(store: ImageStore, number: int, used_ns: int, *, parent: str | None =
     (stage / "tree" / "file").write_bytes(f"{number:100}".encode())
     layer = store.layers.adopt(stage / "tree", parent)
     stage.rmdir()
-    store.steps.put(f"{number:064x}", Step(layer.chain_id, layer.diff_id, ""), used_ns)
+    store.steps.put(f"{number:064x}", CachedStep(layer.chain_id, layer.diff_id, ""), used_ns)
     return layer.chain_id
 
 
@@ -61,7 +61,7 @@ def test_layers_of_images_do_not_count(store: ImageStore) -> None:
 def test_clearing_takes_every_kind_and_nothing_in_use(store: ImageStore) -> None:
     """Steps, caches of RUN and clients' folders; what a build has at that moment stays."""
     a_step(store, 1, 10)
-    cache, contexts = BuildCache(store), ContextStore.of(store.root)
+    cache, contexts = BuildCache(store), BuildContextStore.of(store.root)
     spec = MountSpec(kind="cache", target="/c", id="c")
     with CacheMounts.of(store.root).use(spec, lambda _folder: None, threading.Event()), contexts.opened("a" * 64):
         assert cache.usage().total == 3

@@ -11,23 +11,23 @@ from pathlib import Path
 import pytest
 
 from orch_agent.image_jobs import build_session
-from orch_agent.image_jobs.build_session import Place
+from orch_agent.image_jobs.build_session import BuildEnvironment
 from orch_cli.build import client
 from orch_cli.build.listing import list_folder, read_ignore_rules
 from orch_cli.build.request import Build
 from orch_cli.errors import CliError
-from orch_images.build.contexts import ContextStore, folder_key
+from orch_images.build.contexts import BuildContextStore, folder_key
 from orch_images.build_errors import BuildError
 from orch_images.errors import ImageError
 from orch_images.layers.merged import MergedTree
 from orch_images.store import ImageStore
 from orch_model.build import session as protocol
-from orch_model.build.session import Session, SessionBroken
+from orch_model.build.session import BuildSession, SessionBroken
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
 
 
-class CountingSession(Session):
+class CountingSession(BuildSession):
     """Knows which files were sent."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -44,7 +44,7 @@ class Node:
     """A node that builds, and a client's folder."""
 
     def __init__(self, folder: Path) -> None:
-        self.place = Place(folder / "images", folder / "runtime.sock")
+        self.place = BuildEnvironment(folder / "images", folder / "runtime.sock")
         self.folder = folder / "context"
         self.folder.mkdir()
         self.sent: list[bytes] = []
@@ -83,7 +83,7 @@ class Node:
         self.events.append(["closed"])
 
     def _serve(self, connection: socket.socket) -> None:
-        session = Session(connection)
+        session = BuildSession(connection)
         with connection:
             try:
                 build_session.serve(session, self.place, lambda: None)
@@ -232,7 +232,7 @@ def test_an_image_is_a_cache_for_a_node_that_did_not_build_it(node: Node) -> Non
 
 def test_the_least_recently_used_folders_go(tmp_path: Path) -> None:
     """Beyond the bound kept folders are removed, never one that a build has; without a key nothing is kept."""
-    store = ContextStore(tmp_path)
+    store = BuildContextStore(tmp_path)
     keys = [folder_key("me", str(number)) for number in range(3)]
     for number, key in enumerate([*keys, ""]):
         with store.opened(key) as received:
@@ -269,7 +269,7 @@ def test_the_least_recently_used_folders_go(tmp_path: Path) -> None:
 )
 def test_a_hostile_listing_is_refused(tmp_path: Path, entries: object) -> None:
     """A listing that leads out of its folder, through a link, or is no listing, changes nothing on the node."""
-    with ContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build's folder"):
+    with BuildContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build's folder"):
         received.compare(entries)
 
 
@@ -281,4 +281,4 @@ def test_a_stranger_is_told_and_a_broken_stream_ends() -> None:
             theirs.sendall(data)
             theirs.shutdown(socket.SHUT_WR)
             with pytest.raises(SessionBroken):
-                Session(ours).expect(protocol.WISH)
+                BuildSession(ours).expect(protocol.WISH)

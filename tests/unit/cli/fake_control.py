@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from orch_cli import main
 from orch_model.build import session as build_session
-from orch_model.build.session import Session
+from orch_model.build.session import BuildSession
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
@@ -206,7 +206,7 @@ class FakeControl(ControlServicer):
         client, node = socket.socketpair()
 
         def build() -> None:
-            session = Session(node)
+            session = BuildSession(node)
             wish = session.expect(build_session.WISH)
             self.built.append(wish)
             self.images |= set(wish["names"])

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from orch_cli.build.progress import plain_line
-from orch_cli.build.terminal import TerminalProgress
+from orch_cli.build.terminal import TerminalBuildProgress
 
 EVENTS: list[list[object]] = [
     ["begun", 1, "[1/3] FROM base", 0],
@@ -22,7 +22,7 @@ def test_a_terminal_shows_each_step_once(monkeypatch: pytest.MonkeyPatch) -> Non
     """The last drawing has one line for each step with mark and seconds, and what the failed one said last."""
     monkeypatch.setenv("COLUMNS", "41")
     stream = io.StringIO()
-    progress = TerminalProgress(stream)
+    progress = TerminalBuildProgress(stream)
     for event in EVENTS:
         progress.show(event)
     progress.close()
@@ -41,7 +41,7 @@ def test_a_terminal_shows_each_step_once(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_build_that_was_refused_draws_nothing() -> None:
     """An error before the first event stands alone on the terminal."""
     stream = io.StringIO()
-    TerminalProgress(stream).close()
+    TerminalBuildProgress(stream).close()
     assert not stream.getvalue()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.commands.task.copy import Place, parse_place
+from orch_cli.commands.task.copy import CopyLocation, parse_place
 from orch_cli.commands.task.stats import cpu_percent, stats_rows
 from orch_cli.containers.archive import Unpacker, is_folder, pack, source_name
 from orch_cli.containers.keys import DetachKeys, parse_keys
@@ -63,11 +63,11 @@ def test_options_after_the_task_are_the_commands() -> None:
 
 def test_ends_of_a_copy() -> None:
     """TASK:PATH is in a container; a local name with a colon begins with ./ or /."""
-    assert parse_place("web.1:/etc/hosts") == Place("web.1", "/etc/hosts")
-    assert parse_place("./a:b") == Place("", "./a:b")
-    assert parse_place("/a:b") == Place("", "/a:b")
-    assert parse_place("folder/a:b") == Place("", "folder/a:b")
-    assert parse_place("-") == Place("", "-")
+    assert parse_place("web.1:/etc/hosts") == CopyLocation("web.1", "/etc/hosts")
+    assert parse_place("./a:b") == CopyLocation("", "./a:b")
+    assert parse_place("/a:b") == CopyLocation("", "/a:b")
+    assert parse_place("folder/a:b") == CopyLocation("", "folder/a:b")
+    assert parse_place("-") == CopyLocation("", "-")
 
 
 def make_tree(folder: Path) -> Path:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict, evaluate_service, evaluate_services
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress, evaluate_service, evaluate_services
 from orch_cli.deploy.wait import is_stuck, judge
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, RestartCondition, TaskState, UpdateState
@@ -49,8 +49,8 @@ def test_converged_is_all_wanted_tasks_running() -> None:
     """A service has converged when each wanted task runs, and old ended tasks do not matter."""
     service = make_service()
     tasks = [make_task(service, 1, RUNNING), make_task(service, 2, RUNNING), make_task(service, 1, FAILED, SHUTDOWN)]
-    assert evaluate_service(service, tasks) == ServiceProgress("shop_web", 2, 2, 0, Verdict.CONVERGED)
-    assert evaluate_service(service, tasks[:1]).verdict is Verdict.WORKING
+    assert evaluate_service(service, tasks) == ServiceProgress("shop_web", 2, 2, 0, ServiceConvergence.CONVERGED)
+    assert evaluate_service(service, tasks[:1]).verdict is ServiceConvergence.WORKING
 
 
 def test_a_program_that_did_its_work_counts_as_done() -> None:
@@ -58,31 +58,31 @@ def test_a_program_that_did_its_work_counts_as_done() -> None:
     service = make_service()
     service.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     tasks = [make_task(service, 1, RUNNING), make_task(service, 2, TaskState.TASK_STATE_COMPLETE, SHUTDOWN)]
-    assert evaluate_service(service, tasks).verdict is Verdict.CONVERGED
+    assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
     service.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ANY
-    assert evaluate_service(service, tasks).verdict is Verdict.WORKING
+    assert evaluate_service(service, tasks).verdict is ServiceConvergence.WORKING
 
 
 def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
     """Nobody is waited for before the nodes are counted; after an update a node may keep its older task."""
     service = make_service()
     getattr(service.spec.mode, "global").SetInParent()
-    assert evaluate_service(service, []).verdict is Verdict.WORKING
+    assert evaluate_service(service, []).verdict is ServiceConvergence.WORKING
     service.global_nodes = 0
     nowhere = evaluate_service(service, [])
     assert (nowhere.verdict, nowhere.reason) == (
-        Verdict.CONVERGED,
+        ServiceConvergence.CONVERGED,
         "no node takes tasks and meets its constraints",
     )
     service.global_nodes = 2
     tasks = [make_task(service, 0, RUNNING), make_task(service, 0, RUNNING)]
-    assert evaluate_service(service, tasks[:1]).verdict is Verdict.WORKING
-    assert evaluate_service(service, tasks).verdict is Verdict.CONVERGED
+    assert evaluate_service(service, tasks[:1]).verdict is ServiceConvergence.WORKING
+    assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
     tasks[0].spec_version, tasks[0].spec.container.image = 4, "web:0"
     service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    assert evaluate_service(service, tasks).verdict is Verdict.WORKING
+    assert evaluate_service(service, tasks).verdict is ServiceConvergence.WORKING
     service.update_status.state = UpdateState.UPDATE_STATE_COMPLETED
-    assert evaluate_service(service, tasks).verdict is Verdict.CONVERGED
+    assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
 
 
 def test_used_up_attempts_end_the_wait() -> None:
@@ -92,20 +92,20 @@ def test_used_up_attempts_end_the_wait() -> None:
     failed = [
         make_task(service, 1, FAILED, SHUTDOWN, timestamp_unix_ms=moment, error=f"exit {moment}") for moment in (1, 2)
     ]
-    assert evaluate_service(service, failed[:1]).verdict is Verdict.WORKING
+    assert evaluate_service(service, failed[:1]).verdict is ServiceConvergence.WORKING
     progress = evaluate_service(service, failed)
-    assert progress.verdict is Verdict.FAILED
+    assert progress.verdict is ServiceConvergence.FAILED
     assert "exit 2" in progress.reason
     assert progress.failing_task == failed[1].id
     assert judge([progress]) == 1
-    assert evaluate_service(service, [*failed, make_task(service, 1, STARTING)]).verdict is Verdict.WORKING
+    assert evaluate_service(service, [*failed, make_task(service, 1, STARTING)]).verdict is ServiceConvergence.WORKING
 
 
 def test_nothing_wanted_is_converged_once_nothing_is_left() -> None:
     """A service of no replicas has converged when no task is wanted any more."""
     service = make_service(0)
-    assert evaluate_service(service, []).verdict is Verdict.CONVERGED
-    assert evaluate_service(service, [make_task(service, 1, RUNNING)]).verdict is Verdict.WORKING
+    assert evaluate_service(service, []).verdict is ServiceConvergence.CONVERGED
+    assert evaluate_service(service, [make_task(service, 1, RUNNING)]).verdict is ServiceConvergence.WORKING
 
 
 def test_tasks_of_an_older_specification_do_not_count() -> None:
@@ -125,12 +125,12 @@ def test_a_running_update_is_waited_for() -> None:
     service = make_service(1)
     tasks = [make_task(service, 1, RUNNING)]
     expected = {
-        UpdateState.UPDATE_STATE_UPDATING: Verdict.WORKING,
-        UpdateState.UPDATE_STATE_COMPLETED: Verdict.CONVERGED,
-        UpdateState.UPDATE_STATE_PAUSED: Verdict.PAUSED,
-        UpdateState.UPDATE_STATE_ROLLBACK_STARTED: Verdict.ROLLING_BACK,
-        UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: Verdict.PAUSED,
-        UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: Verdict.ROLLED_BACK,
+        UpdateState.UPDATE_STATE_UPDATING: ServiceConvergence.WORKING,
+        UpdateState.UPDATE_STATE_COMPLETED: ServiceConvergence.CONVERGED,
+        UpdateState.UPDATE_STATE_PAUSED: ServiceConvergence.PAUSED,
+        UpdateState.UPDATE_STATE_ROLLBACK_STARTED: ServiceConvergence.ROLLING_BACK,
+        UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: ServiceConvergence.PAUSED,
+        UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
     }
     for state, verdict in expected.items():
         service.update_status.state = state
@@ -142,8 +142,8 @@ def test_unplaced_means_that_all_that_is_missing_waits_for_a_node() -> None:
     service = make_service()
     waiting = make_task(service, 2, PENDING, message=NO_NODE)
     stuck = evaluate_service(service, [make_task(service, 1, RUNNING), waiting])
-    assert (stuck.verdict, stuck.reason) == (Verdict.UNPLACED, f"web.2: {NO_NODE}")
-    assert evaluate_service(service, [make_task(service, 1, STARTING), waiting]).verdict is Verdict.WORKING
+    assert (stuck.verdict, stuck.reason) == (ServiceConvergence.UNPLACED, f"web.2: {NO_NODE}")
+    assert evaluate_service(service, [make_task(service, 1, STARTING), waiting]).verdict is ServiceConvergence.WORKING
 
 
 def test_the_reason_is_the_newest_failure_of_a_slot_that_is_missing() -> None:
@@ -171,26 +171,26 @@ def test_failing_health_checks_are_told() -> None:
     assert evaluate_service(service, [task]).reason == "web.1: the health check failed 3 times: connection refused"
 
 
-def progress(verdict: Verdict) -> ServiceProgress:
+def progress(verdict: ServiceConvergence) -> ServiceProgress:
     return ServiceProgress("x", 1, 0, 0, verdict)
 
 
 @pytest.mark.parametrize(
     ("verdicts", "status", "stuck"),
     [
-        ([Verdict.CONVERGED, Verdict.CONVERGED], 0, False),
+        ([ServiceConvergence.CONVERGED, ServiceConvergence.CONVERGED], 0, False),
         ([], 0, False),
-        ([Verdict.CONVERGED, Verdict.WORKING], None, False),
-        ([Verdict.PAUSED, Verdict.CONVERGED], 3, False),
-        ([Verdict.PAUSED, Verdict.WORKING], None, False),
-        ([Verdict.ROLLED_BACK], 3, False),
-        ([Verdict.ROLLING_BACK], None, False),
-        ([Verdict.UNPLACED, Verdict.CONVERGED], None, True),
-        ([Verdict.UNPLACED, Verdict.WORKING], None, False),
+        ([ServiceConvergence.CONVERGED, ServiceConvergence.WORKING], None, False),
+        ([ServiceConvergence.PAUSED, ServiceConvergence.CONVERGED], 3, False),
+        ([ServiceConvergence.PAUSED, ServiceConvergence.WORKING], None, False),
+        ([ServiceConvergence.ROLLED_BACK], 3, False),
+        ([ServiceConvergence.ROLLING_BACK], None, False),
+        ([ServiceConvergence.UNPLACED, ServiceConvergence.CONVERGED], None, True),
+        ([ServiceConvergence.UNPLACED, ServiceConvergence.WORKING], None, False),
     ],
 )
 def test_a_deploy_ends_when_no_service_is_on_its_way(
-    verdicts: list[Verdict],
+    verdicts: list[ServiceConvergence],
     status: int | None,
     stuck: bool,  # noqa: FBT001 - a parameter of the table
 ) -> None:
@@ -212,11 +212,11 @@ def test_any_soup_of_tasks_is_judged(soup: list[tuple[int, TaskState.ValueType, 
     tasks = [make_task(service, slot, state, desired) for slot, state, desired in soup]
     (result,) = evaluate_services([service], {service.id: tasks}).values()
     assert result.running == sum(state == desired == RUNNING for _, state, desired in soup)
-    if result.verdict is Verdict.CONVERGED:
+    if result.verdict is ServiceConvergence.CONVERGED:
         assert result.running == 3
         assert not result.reason
     else:
-        assert result.verdict in (Verdict.WORKING, Verdict.UNPLACED)
+        assert result.verdict in (ServiceConvergence.WORKING, ServiceConvergence.UNPLACED)
 
 
 def test_services_that_go_away_are_not_waited_for() -> None:

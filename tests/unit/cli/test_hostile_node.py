@@ -106,10 +106,10 @@ def test_build_refuses_invalid_answers(
     (context / "link").symlink_to(decoy)
     client, node = socket.socketpair()
     with client, node:
-        session.Session(node).send_json(kind, answer)
+        session.BuildSession(node).send_json(kind, answer)
         node.shutdown(socket.SHUT_WR)
         with pytest.raises(CliError) as caught:
-            build(session.Session(client), Build(context=str(context)), None)
+            build(session.BuildSession(client), Build(context=str(context)), None)
         assert caught.value.why.startswith(("the node requested", "the node sent"))
         assert b"mine" not in node.recv(65536)
 

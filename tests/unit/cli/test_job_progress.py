@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from orch_cli.deploy.convergence import Verdict
+from orch_cli.deploy.convergence import ServiceConvergence
 from orch_cli.deploy.monitor import TaskMonitor
 from orch_manager import task_states as states
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
 
-def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Verdict:
+def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> ServiceConvergence:
     """Judges a job, given the states of the successive attempts in each slot."""
     job = Service(id="job", spec_version=1)
     job.spec.mode.replicated_job.total_completions = len(slots)
@@ -32,17 +32,17 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Verdict
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        ([states.COMPLETE], [states.FAILED, states.COMPLETE], Verdict.CONVERGED),
-        ([states.RUNNING], [states.RUNNING], Verdict.WORKING),
-        ([states.COMPLETE], [], Verdict.WORKING),
-        ([states.RUNNING], [states.PENDING], Verdict.WORKING),
-        ([states.COMPLETE], [states.PENDING], Verdict.UNPLACED),
-        ([states.COMPLETE], [states.FAILED] * 3 + [states.READY], Verdict.WORKING),
-        ([states.COMPLETE], [states.FAILED] * 4 + [states.READY], Verdict.FAILED),
+        ([states.COMPLETE], [states.FAILED, states.COMPLETE], ServiceConvergence.CONVERGED),
+        ([states.RUNNING], [states.RUNNING], ServiceConvergence.WORKING),
+        ([states.COMPLETE], [], ServiceConvergence.WORKING),
+        ([states.RUNNING], [states.PENDING], ServiceConvergence.WORKING),
+        ([states.COMPLETE], [states.PENDING], ServiceConvergence.UNPLACED),
+        ([states.COMPLETE], [states.FAILED] * 3 + [states.READY], ServiceConvergence.WORKING),
+        ([states.COMPLETE], [states.FAILED] * 4 + [states.READY], ServiceConvergence.FAILED),
     ],
 )
 def test_a_job_is_judged_by_its_completions(
-    first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: Verdict
+    first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: ServiceConvergence
 ) -> None:
     """Running is not enough, queueing behind the job's own tasks is progress, and a crash loop is a failure."""
     assert verdict(first, second) is expected
@@ -50,5 +50,5 @@ def test_a_job_is_judged_by_its_completions(
 
 def test_limited_retries_are_awaited() -> None:
     """A job with max_attempts fails the deploy only when it has used them up."""
-    assert verdict([states.FAILED] * 5 + [states.READY], max_attempts=5) is Verdict.WORKING
-    assert verdict([states.FAILED] * 6, max_attempts=5) is Verdict.FAILED
+    assert verdict([states.FAILED] * 5 + [states.READY], max_attempts=5) is ServiceConvergence.WORKING
+    assert verdict([states.FAILED] * 6, max_attempts=5) is ServiceConvergence.FAILED

@@ -7,7 +7,7 @@ import io
 
 import pytest
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.progress import JsonProgress, PlainProgress, TerminalProgress
 from orch_cli.errors import UsageError
 from orch_cli.output.listing import Listing, natural_key, print_listing
@@ -132,9 +132,9 @@ def test_a_task_on_a_lost_node_is_shown_as_out_of_sight() -> None:
 
 
 STEPS = [
-    [ServiceProgress("shop_web", 2, 0, 0, Verdict.WORKING, "web.1: preparing")],
-    [ServiceProgress("shop_web", 2, 0, 0, Verdict.WORKING, "web.1: preparing")],
-    [ServiceProgress("shop_web", 2, 2, 0, Verdict.CONVERGED)],
+    [ServiceProgress("shop_web", 2, 0, 0, ServiceConvergence.WORKING, "web.1: preparing")],
+    [ServiceProgress("shop_web", 2, 0, 0, ServiceConvergence.WORKING, "web.1: preparing")],
+    [ServiceProgress("shop_web", 2, 2, 0, ServiceConvergence.CONVERGED)],
 ]
 
 
@@ -163,7 +163,7 @@ def test_terminal_progress_redraws_its_lines(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setenv("LINES", "10")
     stream = io.StringIO()
     progress = TerminalProgress("shop", stream)
-    progress.update([ServiceProgress("shop_web", 2, 1, 0, Verdict.WORKING, "r" * 200)], 1.0)
+    progress.update([ServiceProgress("shop_web", 2, 1, 0, ServiceConvergence.WORKING, "r" * 200)], 1.0)
     progress.update(STEPS[2], 2.0)
     assert "\x1b[1A" in stream.getvalue()
     assert all(

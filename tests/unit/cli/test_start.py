@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from orch_model.build import session as build_session
-from orch_model.build.session import SOCKET_NAME, Session
+from orch_model.build.session import SOCKET_NAME, BuildSession
 
 SHOW = """
 import sys
@@ -48,7 +48,7 @@ def test_a_build_starts_with_almost_nothing(tmp_path: Path) -> None:
 
         def answer() -> None:
             with listener.accept()[0] as connection:
-                session = Session(connection)
+                session = BuildSession(connection)
                 session.expect(build_session.WISH)
                 session.send_json(build_session.NEED, ["", [0]])
                 session.receive()

@@ -3,12 +3,14 @@
 import io
 import json
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.progress import make_progress
 from orch_cli.deploy.pulls import TaskTransfer
 from orch_proto.node_pb2 import ImageTransfer
 
-WEB = ServiceProgress(name="shop_web", wanted=1, running=0, restarts=0, verdict=Verdict.WORKING, reason="preparing")
+WEB = ServiceProgress(
+    name="shop_web", wanted=1, running=0, restarts=0, verdict=ServiceConvergence.WORKING, reason="preparing"
+)
 
 
 def shown(style: str) -> list[str]:

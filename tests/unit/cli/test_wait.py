@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_cli.deploy.convergence import ServiceProgress, Verdict
+from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.monitor import TaskMonitor
 from orch_cli.deploy.wait import is_stuck, judge
 from orch_proto import types_pb2 as types
@@ -116,7 +116,8 @@ def test_crashes_are_tolerated_while_other_services_start() -> None:
 def test_a_failure_ends_the_wait_beside_other_problems() -> None:
     """A failed service beside a paused or unplaced one does not run into the timeout."""
     failed, paused, unplaced = (
-        ServiceProgress("x", 1, 0, 0, verdict) for verdict in (Verdict.FAILED, Verdict.PAUSED, Verdict.UNPLACED)
+        ServiceProgress("x", 1, 0, 0, verdict)
+        for verdict in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.UNPLACED)
     )
     assert judge([failed, paused]) == 1
     assert is_stuck([failed, unplaced])

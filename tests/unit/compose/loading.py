@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from orch_compose.loader import LoadedStack, Options, SourceFile, load_stack
+from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, load_stack
 from orch_compose.syntax.report import ComposeError
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
@@ -27,7 +27,7 @@ def load(
         raise FileNotFoundError(2, "No such file or directory", path)
 
     sources = [SourceFile(f"{'abcdef'[index]}.yml", text) for index, text in enumerate(texts)]
-    return load_stack(sources, Options(FOLDER, env or {}, stack=stack, profiles=profiles), read)
+    return load_stack(sources, LoadOptions(FOLDER, env or {}, stack=stack, profiles=profiles), read)
 
 
 def service(text: str, **options: object) -> ServiceSpec:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_compose.loader import Options, SourceFile, build_stack, load_model
+from orch_compose.loader import LoadOptions, SourceFile, build_stack, load_model
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.report import ComposeError
 from orch_manager.control import validation
@@ -134,7 +134,7 @@ def test_a_dependency_cycle_in_list_form_is_broken() -> None:
 def test_a_missing_secret_stops_only_a_deploy(source: str, tmp_path: Path) -> None:
     """Checking a file does not need its secrets."""
     text = WEB + f"    secrets: [key]\n    build: {{secrets: [key]}}\nsecrets: {{key: {{{source}}}}}"
-    model = load_model([SourceFile("a.yml", text)], Options(str(tmp_path), {}, stack="shop"))
+    model = load_model([SourceFile("a.yml", text)], LoadOptions(str(tmp_path), {}, stack="shop"))
     assert "secrets.key" in str(build_stack(model, "", check_only=True).warnings[0])
     with pytest.raises(ComposeError, match=r"secrets\.key"):
         build_stack(model, "")

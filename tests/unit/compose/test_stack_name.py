@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_compose.loader import Options, SourceFile, load_model
+from orch_compose.loader import LoadOptions, SourceFile, load_model
 
 
 @pytest.mark.parametrize(
@@ -21,4 +21,4 @@ from orch_compose.loader import Options, SourceFile, load_model
 def test_default_names(file: str, header: str, name: str) -> None:
     """`name:` is normalized as in Compose and wins over the file name; generic files take the folder's name."""
     source = SourceFile(file, header + "\nservices: {web: {image: x}}")
-    assert load_model([source], Options("/nonexistent/My App", {})).name == name
+    assert load_model([source], LoadOptions("/nonexistent/My App", {})).name == name

@@ -194,37 +194,34 @@ class _QuietServer(ThreadingHTTPServer):
 
 
 class BadRegistry:
-    """Serves what it is given, by the specification, except for what it is told to do wrong.
-
-    Attributes:
-        break_after: bytes after which each answer with a blob breaks off; 0: never.
-        with_ranges: whether it can begin in the middle.
-        user: name and password that it wants; anonymous callers get a token too when `anonymous`.
-        challenges: its WWW-Authenticate headers; REALM stands for the URL of its token server.
-        token_at: where it redirects requests for a token.
-        blobs_at: another registry's address that it sends callers to for blobs.
-        pause_s: between two pieces of a blob.
-        status: what it answers to everything, if not 0, with `headers`; only so many times if `refusals` is not 0.
-        endless: its answers whose status is this have a body without end.
-        seen: what was asked: path and headers.
-    """
+    """Serves what it is given, by the specification, except for what it is told to do wrong."""
 
     def __init__(self) -> None:
         self.manifests: dict[str, tuple[bytes, str]] = {}
         self.blobs: dict[str, bytes] = {}
+        #: Bytes after which each answer with a blob breaks off; 0: never.
         self.break_after = 0
+        #: Whether it can begin in the middle.
         self.with_ranges = True
+        #: Name and password that it wants; anonymous callers get a token too when `anonymous`.
         self.user: tuple[str, str] | None = None
         self.anonymous = False
+        #: Its WWW-Authenticate headers; REALM stands for the URL of its token server.
         self.challenges = ['Bearer realm="REALM",service="test"']
+        #: Where it redirects requests for a token.
         self.token_at = ""
+        #: Another registry's address that it sends callers to for blobs.
         self.blobs_at = ""
+        #: Between two pieces of a blob.
         self.pause_s = 0.0
+        #: What it answers to everything, if not 0, with `headers`; only so many times if `refusals` is not 0.
         self.status = 0
         self.refusals = 0
         self.headers: dict[str, str] = {}
+        #: Its answers whose status is this have a body without end.
         self.endless = 0
         self.served_bytes = 0
+        #: What was asked: path and headers.
         self.seen: list[tuple[str, dict[str, str]]] = []
         registry = self
 

@@ -9,7 +9,7 @@ import pytest
 from orch_images.registry import credentials
 from orch_images.registry.credentials import Credentials
 from orch_images.registry.errors import SettingsInvalid
-from orch_images.registry.settings import Endpoint, read_settings
+from orch_images.registry.settings import RegistryEndpoint, read_settings
 
 
 def test_the_file_names_mirrors_authorities_and_what_is_insecure(tmp_path: Path) -> None:
@@ -21,11 +21,11 @@ def test_the_file_names_mirrors_authorities_and_what_is_insecure(tmp_path: Path)
     )
     found = read_settings(path)
     assert found.endpoints("docker.io") == (
-        Endpoint("https://mirror.example/hub", registry="mirror.example"),
-        Endpoint("https://registry-1.docker.io", registry="docker.io"),
+        RegistryEndpoint("https://mirror.example/hub", registry="mirror.example"),
+        RegistryEndpoint("https://registry-1.docker.io", registry="docker.io"),
     )
     assert found.endpoints("own.example:5000") == (
-        Endpoint("https://own.example:5000", ca="/etc/own.pem", registry="own.example:5000"),
+        RegistryEndpoint("https://own.example:5000", ca="/etc/own.pem", registry="own.example:5000"),
     )
     assert [one.url for one in found.endpoints("old.example")] == ["https://old.example", "http://old.example"]
     assert [one.url for one in found.endpoints("127.0.0.1:5000")] == ["https://127.0.0.1:5000", "http://127.0.0.1:5000"]
@@ -35,7 +35,7 @@ def test_the_file_names_mirrors_authorities_and_what_is_insecure(tmp_path: Path)
 def test_no_file_says_nothing(tmp_path: Path) -> None:
     """A node without the file asks each registry over TLS."""
     assert read_settings(tmp_path / "none.yml").endpoints("a.example") == (
-        Endpoint("https://a.example", registry="a.example"),
+        RegistryEndpoint("https://a.example", registry="a.example"),
     )
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import UnpackLimits
-from orch_images.tar.reader import EntryKind, TarEntry, TarStream
+from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
 from unit.images.archives import entry, folder, symlink, tar
 
 LIMITS = UnpackLimits()
@@ -58,7 +58,7 @@ def test_it_reads_what_another_writer_wrote(
     found = read(tar(*made, form=form))
     assert len(found) == len(files)
     for (item, content), (path, written, mode, uid, mtime, xattrs) in zip(found, files, strict=True):
-        assert (item.name, content, item.kind) == (path, written, EntryKind.FILE)
+        assert (item.name, content, item.kind) == (path, written, TarEntryKind.FILE)
         assert (item.mode, item.uid, item.gid, item.mtime_ns) == (mode, uid, uid, mtime * 10**9)
         assert item.xattrs == (xattrs if form == tarfile.PAX_FORMAT else {})
 
@@ -117,7 +117,7 @@ def test_old_directories_and_devices_are_recognised() -> None:
     old.type = tarfile.AREGTYPE
     device = entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
     found = [item for item, _ in read(tar((old, b""), device, form=tarfile.USTAR_FORMAT))]
-    assert [item.kind for item in found] == [EntryKind.DIRECTORY, EntryKind.CHARACTER_DEVICE]
+    assert [item.kind for item in found] == [TarEntryKind.DIRECTORY, TarEntryKind.CHARACTER_DEVICE]
     assert found[1].device == (1, 3)
     assert stat.S_IMODE(found[1].mode) == found[1].mode
 

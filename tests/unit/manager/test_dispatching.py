@@ -12,7 +12,7 @@ from orch_manager.dispatcher.data_paths import why_taken
 from orch_manager.dispatcher.endpoints import EndpointBook
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay, Transaction
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.dispatcher_pb2 import AssignmentChange, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Config, Network, Node, NodeState, Secret, Service, Stack, Task
 from orch_proto.types_pb2 import PublishMode
@@ -333,7 +333,7 @@ def taken(transaction: Transaction, batch: StatusBatch, node_id: str = "a") -> s
 
 
 def transaction_on(state: State) -> Transaction:
-    return Transaction(Overlay(state), 1_000)
+    return Transaction(PendingState(state), 1_000)
 
 
 def test_a_task_that_its_node_made_takes_over_slot_and_address() -> None:

@@ -7,7 +7,7 @@ import itertools
 from typing import Any, cast
 
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
-from orch_manager.dispatcher.calls import NodeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.image_sources import mark_unconfirmed
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
@@ -48,7 +48,7 @@ def image(identifier: str, *names: str, created: int = 1) -> ImageSummary:
 
 
 def found(*images: ImageSummary) -> ImageFacts:
-    calls: Any = cast("NodeCalls", Nodes(*images))
+    calls: Any = cast("NodeCallClient", Nodes(*images))
     return asyncio.run(look_up(calls, {"r.example/web:1": ""}, what="cannot deploy", kept={}))
 
 

@@ -9,11 +9,11 @@ import pytest
 from orch_manager.control import validation
 from orch_manager.control_loops.allocator.addresses import AddressBook, NoAddress
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
-from orch_manager.control_loops.scheduler.filters import Demand, refusal
+from orch_manager.control_loops.scheduler.filters import Requirements, refusal
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay
-from orch_model.network.features import first_missing, needs_of
+from orch_manager.store.transaction import PendingState
+from orch_model.network.features import first_missing, required_features
 from orch_model.node_policy import Policy
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
@@ -38,7 +38,7 @@ def encrypted() -> NetworkSpec:
 @pytest.fixture
 def cluster() -> Any:
     """One node with eth0 and macvlan, at 192.0.2.5; one with neither. An overlay reads as a store does."""
-    reader = Overlay(State())
+    reader = PendingState(State())
     for name, features in (("a", ["macvlan", "link:eth0"]), ("b", [])):
         node = Node(id=name)
         node.description.features.extend(features)
@@ -49,14 +49,14 @@ def cluster() -> Any:
 
 def test_a_vlan_needs_the_interface_below_it() -> None:
     """A node with eth0 has eth0.10 if its kernel makes VLANs; an interface that is there needs nothing more."""
-    needs = needs_of(lan("eth0.10"))
+    needs = required_features(lan("eth0.10"))
     assert needs == ("macvlan", "link:eth0.10")
     assert not first_missing(needs, ["macvlan", "vlan", "link:eth0"])
     assert not first_missing(needs, ["macvlan", "link:eth0.10"])
     assert first_missing(needs, ["macvlan", "link:eth0"]) == "no interface eth0.10"
     assert first_missing(needs, ["macvlan", "vlan", "link:eth1"]) == "no interface eth0.10"
     assert first_missing(needs, ["vlan", "link:eth0"]) == "kernel has no macvlan"
-    assert needs_of(NetworkSpec()) == ()
+    assert required_features(NetworkSpec()) == ()
 
 
 @pytest.mark.parametrize(
@@ -76,15 +76,15 @@ def test_a_network_that_no_node_can_hold(cluster: Any, spec: NetworkSpec, why: s
 def test_a_service_goes_where_its_networks_can_be(cluster: Any) -> None:
     """The scheduler passes over nodes that lack something, and says what."""
     task = Task()
-    task.networks.add(needs=needs_of(lan()))
+    task.networks.add(needs=required_features(lan()))
     answers = []
     for node in cluster.all(Node):
         node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
         node.status.state = NodeState.NODE_STATE_READY
         info = NodeInfo(node)
-        assert refusal(Demand.of(task), info) == ("policy", "macvlan not allowed")
+        assert refusal(Requirements.of(task), info) == ("policy", "macvlan not allowed")
         info.policy = Policy.of(["macvlan"])
-        answers.append(refusal(Demand.of(task), info))
+        answers.append(refusal(Requirements.of(task), info))
     assert sorted(answers) == [("", ""), ("network", "kernel has no macvlan")]
 
 

@@ -198,9 +198,9 @@ def test_a_long_run_is_no_crash_loop() -> None:
     ended.restart_count = 9
     ended.status.container.started_at_unix_ms = NOW_MS - 600_000
     ended.status.timestamp_unix_ms = NOW_MS
-    assert restart.judge(ended, [ended], RestartPolicy(), NOW_MS).count == 1
+    assert restart.decide_restart(ended, [ended], RestartPolicy(), NOW_MS).count == 1
     ended.status.container.started_at_unix_ms = NOW_MS - 1000
-    assert restart.judge(ended, [ended], RestartPolicy(), NOW_MS).count == 10
+    assert restart.decide_restart(ended, [ended], RestartPolicy(), NOW_MS).count == 10
 
 
 def test_a_task_that_was_rejected_before_its_time_waits_out_the_delay() -> None:
@@ -219,15 +219,15 @@ def test_conditions_and_attempts_decide_on_a_restart() -> None:
     good, bad = task("a", 1, state=576), task("a", 1, state=704)
     never = RestartPolicy(condition=RestartCondition.RESTART_CONDITION_NONE)
     on_failure = RestartPolicy(condition=RestartCondition.RESTART_CONDITION_ON_FAILURE)
-    assert not restart.judge(bad, [bad], never, NOW_MS).restart
-    assert not restart.judge(good, [good], on_failure, NOW_MS).restart
-    assert restart.judge(bad, [bad], on_failure, NOW_MS).restart
+    assert not restart.decide_restart(bad, [bad], never, NOW_MS).restart
+    assert not restart.decide_restart(good, [good], on_failure, NOW_MS).restart
+    assert restart.decide_restart(bad, [bad], on_failure, NOW_MS).restart
     history = [task(f"t{number}", 1, state=704) for number in range(4)]
     for number, each in enumerate(history):
         each.meta.created_at_unix_ms = NOW_MS - 100_000 + number * 1000
         each.restart_count = number
     limited = RestartPolicy(max_attempts=3)
-    assert restart.judge(history[2], history[:3], limited, NOW_MS).restart
-    assert not restart.judge(history[3], history, limited, NOW_MS).restart
+    assert restart.decide_restart(history[2], history[:3], limited, NOW_MS).restart
+    assert not restart.decide_restart(history[3], history, limited, NOW_MS).restart
     limited.window_ms = 50_000
-    assert restart.judge(history[3], history, limited, NOW_MS).restart
+    assert restart.decide_restart(history[3], history, limited, NOW_MS).restart

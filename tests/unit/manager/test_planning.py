@@ -9,7 +9,7 @@ import pytest
 from orch_manager.control_loops.allocator.addresses import NoAddress
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay
+from orch_manager.store.transaction import PendingState
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import PortProtocol
@@ -24,9 +24,9 @@ def network(name: str, subnet: str = "", gateway: str = "") -> NetworkSpec:
 
 
 @pytest.fixture
-def cluster() -> Overlay:
+def cluster() -> PendingState:
     """A pool of two subnets, one given to `front`; `back` has a subnet of its own; a node at 192.168.7.5."""
-    reader = Overlay(State())
+    reader = PendingState(State())
     settings = Cluster(id="cluster")
     settings.spec.network.address_pools.append("10.9.0.0/23")
     reader.set(Cluster, settings.id, settings)
@@ -62,13 +62,13 @@ def service(name: str, target: str, address: str, replicas: int = 1) -> ServiceS
         ("10.7.0.0/30", "prefix length of 30"),
     ],
 )
-def test_subnets_that_cannot_be_had(cluster: Overlay, subnet: str, why: str) -> None:
+def test_subnets_that_cannot_be_had(cluster: PendingState, subnet: str, why: str) -> None:
     """Each says with what it collides."""
     with pytest.raises(NoAddress, match=why):
         SubnetPlan(cluster).take(network("new", subnet))  # type: ignore[arg-type]  # an overlay reads as a store does
 
 
-def test_networks_of_one_plan_see_each_other(cluster: Overlay) -> None:
+def test_networks_of_one_plan_see_each_other(cluster: PendingState) -> None:
     """Two that overlap, and one more than the pool has."""
     plan = SubnetPlan(cluster)  # type: ignore[arg-type]  # as above
     plan.take(network("one", "10.6.0.0/24"))
@@ -79,14 +79,14 @@ def test_networks_of_one_plan_see_each_other(cluster: Overlay) -> None:
         plan.take(network("four"))
 
 
-def test_a_network_that_is_going_takes_nothing(cluster: Overlay) -> None:
+def test_a_network_that_is_going_takes_nothing(cluster: PendingState) -> None:
     """A stack may be deployed again while the networks of the old one are still being removed."""
     going = Network(id="going", spec=network("going", "10.6.0.0/24"), pending_delete=True)
     cluster.set(Network, going.id, going)
     SubnetPlan(cluster).take(network("new", "10.6.0.0/24"))  # type: ignore[arg-type]  # as above
 
 
-def test_both_families_are_planned(cluster: Overlay) -> None:
+def test_both_families_are_planned(cluster: PendingState) -> None:
     """An IPv6 subnet that overlaps, a fixed address outside, a port at an address that the tasks do not have."""
     dual = network("dual", "fd00:5::/64")
     dual.enable_ipv6 = True
@@ -124,13 +124,13 @@ def test_both_families_are_planned(cluster: Overlay) -> None:
         (lambda: service("web", "front-id", "10.9.0.9"), "needs a subnet of its own on network front"),
     ],
 )
-def test_fixed_addresses_that_cannot_be_had(cluster: Overlay, spec: Callable[[], ServiceSpec], why: str) -> None:
+def test_fixed_addresses_that_cannot_be_had(cluster: PendingState, spec: Callable[[], ServiceSpec], why: str) -> None:
     """Outside of the subnet, somebody else's, or for more than one task."""
     with pytest.raises(NoAddress, match=why):
         check_attachments(cluster, spec(), {})  # type: ignore[arg-type]  # as above
 
 
-def test_a_fixed_address_that_can(cluster: Overlay) -> None:
+def test_a_fixed_address_that_can(cluster: PendingState) -> None:
     """A free one, a service's own again, and one on a network that the same plan makes."""
     check_attachments(cluster, service("web", "back-id", "10.5.0.9"), {})  # type: ignore[arg-type]  # as above
     check_attachments(cluster, service("db", "back-id", "10.5.0.7"), {}, "db-id")  # type: ignore[arg-type]  # as above

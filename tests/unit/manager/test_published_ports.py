@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from orch_manager.control.stacks.ports import refuse_taken
-from orch_manager.dispatcher.calls import NodeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, PortsTryResult, PortTrial
 from orch_proto.objects_pb2 import Node
@@ -40,7 +40,7 @@ class Nodes:
 def asked(mode: PublishMode.ValueType, **trials: PortTrial | None) -> list[str]:
     """The warnings of a deploy that publishes port 22."""
     port = PortConfig(published_port=22, target_port=22, mode=mode, host_ip="192.0.2.1")
-    calls: Any = cast("NodeCalls", Nodes(trials))
+    calls: Any = cast("NodeCallClient", Nodes(trials))
     return asyncio.run(refuse_taken(calls, [("shell", port)], "cannot deploy"))
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from orch_manager import task_states as states
 from orch_manager.clock import IdSource
-from orch_manager.control_loops.cleanup.removal import Removal
+from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay, Transaction
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.store.workspace import Workspace
 from orch_proto.objects_pb2 import Network, Task
 
@@ -19,12 +19,12 @@ def test_a_network_goes_when_the_last_task_in_it_has_ended() -> None:
     task.status.state = states.RUNNING
     task.networks.add(network_id="old")
     state.put(task)
-    removal = Removal()
+    removal = RemovalLoop()
     removal.reset(state)
 
     def is_there() -> bool:
         workspace = Workspace(
-            Transaction(Overlay(state), 1_000), term=1, ids=IdSource(1), room=100, on_write=lambda *_: None
+            Transaction(PendingState(state), 1_000), term=1, ids=IdSource(1), room=100, on_write=lambda *_: None
         )
         removal.step(workspace)
         return workspace.get(Network, "old") is not None

@@ -10,22 +10,22 @@ import pytest
 from orch_cli.doctor.subnets import subnet_clashes
 from orch_manager.control_loops.allocator.addresses import NoAddress
 from orch_manager.control_loops.allocator.planning import additional_pool, automatic_subnet
-from orch_manager.store.tables import Reader, State
-from orch_manager.store.transaction import Overlay
+from orch_manager.store.tables import State, StoreReader
+from orch_manager.store.transaction import PendingState
 from orch_model.network.routes import summarize
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, NodeDescription
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
-def cluster_with(pool: str, *routes: str, role: int = 0) -> Reader:
+def cluster_with(pool: str, *routes: str, role: int = 0) -> StoreReader:
     """Returns a cluster with one node per route."""
-    reader, cluster = Overlay(State()), Cluster(id="cluster")
+    reader, cluster = PendingState(State()), Cluster(id="cluster")
     cluster.spec.network.address_pools.append(pool)
     reader.set(Cluster, cluster.id, cluster)
     for number, route in enumerate(routes, 1):
         reader.set(Node, f"n{number}", Node(id=f"n{number}", role=role, description=NodeDescription(routes=[route])))
-    return cast("Reader", reader)
+    return cast("StoreReader", reader)
 
 
 @pytest.mark.parametrize(
@@ -92,5 +92,5 @@ def test_workers_cannot_block_all_default_pools() -> None:
     """If routes cover everything, the last fallback pool is used, and only the routes of managers count."""
     reader = cluster_with("10.0.0.0/8", "10.0.0.0/8", "172.0.0.0/8", "192.0.0.0/8", "198.0.0.0/8")
     manager = Node(id="m", role=NODE_ROLE_MANAGER, description=NodeDescription(routes=["198.18.0.0/16"]))
-    cast("Overlay", reader).set(Node, manager.id, manager)
+    cast("PendingState", reader).set(Node, manager.id, manager)
     assert str(automatic_subnet(reader, 4, [])) == "198.19.0.0/24"

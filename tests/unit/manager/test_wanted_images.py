@@ -8,7 +8,7 @@ import pytest
 
 from orch_manager.relay.wanted_images import wanted_images
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay
+from orch_manager.store.transaction import PendingState
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ImageNames, WantedImagesRequest
 from orch_proto.objects_pb2 import Service, Task
@@ -25,9 +25,9 @@ def digest(number: int) -> str:
 
 
 @pytest.fixture
-def cluster() -> Overlay:
+def cluster() -> PendingState:
     """A service that runs image 2 after image 1, one of a registry's, and a task of a service that is gone."""
-    reader = Overlay(State())
+    reader = PendingState(State())
     web = Service(id="web")
     web.spec.task.container.image, web.spec.task.container.image_digest = "web:1", digest(2)
     web.previous_spec.task.container.image, web.previous_spec.task.container.image_digest = "web:1", digest(1)
@@ -49,7 +49,7 @@ def cluster() -> Overlay:
     return reader
 
 
-def asked(cluster: Overlay, *images: ImageNames, node: str = "n1") -> list[str]:
+def asked(cluster: PendingState, *images: ImageNames, node: str = "n1") -> list[str]:
     def ask() -> list[str]:
         calling_as(NODE)
         request = WantedImagesRequest(node_id=node, images=images)
@@ -58,13 +58,13 @@ def asked(cluster: Overlay, *images: ImageNames, node: str = "n1") -> list[str]:
     return contextvars.copy_context().run(ask)
 
 
-def test_what_runs_and_what_would_be_gone_back_to(cluster: Overlay) -> None:
+def test_what_runs_and_what_would_be_gone_back_to(cluster: PendingState) -> None:
     """By id, also when the name has moved on to another image; what ended long ago counts for nothing."""
     images = [ImageNames(id=digest(number), digests=[digest(number)]) for number in (1, 2, 3, 4, 5)]
     assert asked(cluster, *images) == [digest(1), digest(2), digest(3)]
 
 
-def test_by_the_registrys_digest_and_by_name(cluster: Overlay) -> None:
+def test_by_the_registrys_digest_and_by_name(cluster: PendingState) -> None:
     """A pulled image has an id that no spec names; a name counts however it is written."""
     assert asked(cluster, ImageNames(id=digest(20), digests=[digest(20), digest(9)])) == [digest(20)]
     for name in ("redis:latest", "redis", "docker.io/library/redis:latest"):
@@ -73,7 +73,7 @@ def test_by_the_registrys_digest_and_by_name(cluster: Overlay) -> None:
         assert asked(cluster, ImageNames(id=digest(21), digests=[digest(21)], names=[name])) == []
 
 
-def test_a_node_asks_for_itself_and_not_for_too_many(cluster: Overlay) -> None:
+def test_a_node_asks_for_itself_and_not_for_too_many(cluster: PendingState) -> None:
     """Another node's name is refused, and so is a list without end."""
     with pytest.raises(PermissionDenied):
         asked(cluster, node="n2")

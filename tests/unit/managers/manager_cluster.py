@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import ConfigSpec, NodeAvailability, NodeRole
 from orch_proto.types_pb2 import Annotations, ObjectKind
 from orch_rpc.addresses import Address
-from orch_rpc.bootstrap import FoundedTrust, found_trust
+from orch_rpc.bootstrap import ClusterTrust, bootstrap_trust
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.identity import Identity, IdentityStore
@@ -172,12 +172,12 @@ class ManagerCluster:
         self._folder = folder
         self._numbers = itertools.count(2)
         self.nodes: list[ManagerNode] = []
-        self.trust: FoundedTrust
+        self.trust: ClusterTrust
 
     async def found(self) -> ManagerNode:
         """The first one."""
         first = ManagerNode(self._folder, "m1")
-        self.trust = found_trust(CLUSTER_ID, "n" * 25, now_unix_ms=time.time_ns() // 1_000_000)
+        self.trust = bootstrap_trust(CLUSTER_ID, "n" * 25, now_unix_ms=time.time_ns() // 1_000_000)
         first.own(self.trust.identity)
         cluster = Cluster(id=CLUSTER_ID, root_ca=self.trust.root_ca)
         cluster.spec.annotations.name = "default"

@@ -6,10 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_manager.members.quorum import Manager, advice, quorum, removal_refusal, tolerates
+from orch_manager.members.quorum import MemberStatus, advice, quorum, removal_refusal, tolerates
 
 _MANAGERS = st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=9).map(
-    lambda items: [Manager(number, votes=votes, reachable=reachable) for number, (votes, reachable) in enumerate(items)]
+    lambda items: [
+        MemberStatus(number, votes=votes, reachable=reachable) for number, (votes, reachable) in enumerate(items)
+    ]
 )
 
 
@@ -20,7 +22,7 @@ def test_a_quorum_is_more_than_half(voters: int, needed: int) -> None:
 
 
 @given(_MANAGERS)
-def test_what_is_tolerated_leaves_a_quorum(managers: list[Manager]) -> None:
+def test_what_is_tolerated_leaves_a_quorum(managers: list[MemberStatus]) -> None:
     """After the loss of as many reachable voters as are tolerated the rest is a quorum, and one more would end it."""
     voters = [each for each in managers if each.votes]
     reachable = sum(each.reachable for each in voters)
@@ -33,7 +35,9 @@ def test_what_is_tolerated_leaves_a_quorum(managers: list[Manager]) -> None:
 
 
 @given(_MANAGERS, st.integers(min_value=0, max_value=8))
-def test_a_removal_that_is_allowed_leaves_a_quorum_that_can_be_reached(managers: list[Manager], leaving: int) -> None:
+def test_a_removal_that_is_allowed_leaves_a_quorum_that_can_be_reached(
+    managers: list[MemberStatus], leaving: int
+) -> None:
     """Whoever may be removed leaves voters of whom more than half can be reached; a learner always may."""
     refused = removal_refusal(managers, leaving)
     staying = [each for each in managers if each.votes and each.raft_id != leaving]
@@ -47,12 +51,12 @@ def test_a_removal_that_is_allowed_leaves_a_quorum_that_can_be_reached(managers:
 
 def test_an_unreachable_manager_of_two_may_be_removed_by_rule() -> None:
     """The one that stays is a quorum of itself."""
-    assert not removal_refusal([Manager(1), Manager(2, reachable=False)], 2)
+    assert not removal_refusal([MemberStatus(1), MemberStatus(2, reachable=False)], 2)
 
 
 def test_the_last_manager_stays() -> None:
     """The last manager cannot be removed, and the sentence says so."""
-    assert removal_refusal([Manager(1)], 1) == "it is the last manager: the cluster would be without one"
+    assert removal_refusal([MemberStatus(1)], 1) == "it is the last manager: the cluster would be without one"
 
 
 def test_even_and_large_numbers_are_advised_against() -> None:

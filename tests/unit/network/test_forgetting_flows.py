@@ -8,12 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from orch_network.errors import KernelError
-from orch_network.server.engine import Engine
+from orch_network.server.engine import NetworkController
 
 
 def test_a_refusal_of_the_kernel_does_not_end_forgetting() -> None:
     """The next change plans another attempt."""
-    engine = Engine.__new__(Engine)
+    engine = NetworkController.__new__(NetworkController)
     engine.loop = Mock()
     engine._forgetting, engine._patient_until = None, 0.0
     refusing = SimpleNamespace(forget_stale_flows=Mock(side_effect=KernelError("list tracked connections", 12)))

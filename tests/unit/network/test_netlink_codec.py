@@ -19,8 +19,8 @@ from orch_network.kernel.nftables import (
     TYPE_INET_PROTO,
     TYPE_INET_SERVICE,
     TYPE_MARK,
-    Batch,
     ElementSet,
+    NftBatch,
     concatenated_type,
 )
 
@@ -113,7 +113,7 @@ def test_an_expression_has_its_golden_bytes() -> None:
 @given(st.integers(0, 3000))
 def test_elements_are_split_below_the_attributes_limit(count: int) -> None:
     """However many elements are added, each message stays below 64 KiB and none is lost."""
-    batch = Batch("test")
+    batch = NftBatch("test")
     batch.add_elements("orch", "m", {number.to_bytes(12, "big"): bytes(8) for number in range(count)})
     assert all(len(request.body) < 1 << 16 for request in batch.requests)
     found = sum(len(list(iterate_attributes(parse_attributes(request.body, 4)[3]))) for request in batch.requests)
@@ -122,7 +122,7 @@ def test_elements_are_split_below_the_attributes_limit(count: int) -> None:
 
 def test_a_set_is_described_by_words() -> None:
     """Key and data lengths are whole words per field."""
-    batch = Batch("test")
+    batch = NftBatch("test")
     batch.add_set("orch", ElementSet("m", (12, 13, 19), (7, 13)), 1)
     attributes = parse_attributes(batch.requests[0].body, 4)
     assert (attributes[5], attributes[7]) == (b"\0\0\0\x0c", b"\0\0\0\x08")

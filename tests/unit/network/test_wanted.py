@@ -19,7 +19,7 @@ from orch_network.datapath.tables import change_elements
 from orch_network.datapath.task_link import link_name
 from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
 from orch_network.host.node import free_uplink, uplink_name
-from orch_network.kernel.nftables import Batch
+from orch_network.kernel.nftables import NftBatch
 from orch_network.netd import parse_options
 from orch_network.protocol import (
     Endpoint,
@@ -117,7 +117,7 @@ ELEMENTS = st.dictionaries(st.binary(min_size=4, max_size=4), st.binary(min_size
 @given(ELEMENTS, ELEMENTS)
 def test_a_change_touches_what_differs_and_nothing_else(before: dict[bytes, bytes], after: dict[bytes, bytes]) -> None:
     """The number of elements in a change is the number of keys whose data differ; no change, no request."""
-    batch = Batch("test")
+    batch = NftBatch("test")
     different = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
     assert change_elements(batch, "m", before, after) == len(different)
     assert bool(batch.requests) == bool(different)

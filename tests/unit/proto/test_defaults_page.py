@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_proto.defaults import TABLE, Entry, Unit
+from orch_proto.defaults import TABLE, Setting, Unit
 from orch_proto.defaults_page import PAGE, page, shown_value
 
 
@@ -40,7 +40,7 @@ def test_every_entry_is_on_the_page_once() -> None:
 )
 def test_values_are_shown_in_peoples_units(value: int | str, unit: Unit, shown: str) -> None:
     """Milliseconds, bytes and billionths of a CPU are shown in the unit in which a person would say them."""
-    assert shown_value(Entry("g", "n", value, unit, "default", "r")) == shown
+    assert shown_value(Setting("g", "n", value, unit, "default", "r")) == shown
 
 
 def test_every_reason_is_given() -> None:

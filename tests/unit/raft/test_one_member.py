@@ -17,7 +17,7 @@ from orch_raft.errors import (
     FolderInUse,
     MembershipError,
     NotFounded,
-    OutcomeUnknown,
+    ProposalOutcomeUnknown,
     ProposalQueueFull,
     ProposalTooLarge,
     SnapshotCorrupt,
@@ -122,7 +122,7 @@ def test_a_failed_sync_stops_the_engine(bench: Bench) -> None:
         await asyncio.sleep(0)
         bench.files.broken = True
         bench.files.gate.set()
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(ProposalOutcomeUnknown):
             await in_flight
         with pytest.raises(EngineStopped):
             await waiting
@@ -152,12 +152,12 @@ def test_a_proposal_that_takes_too_long_is_of_unknown_outcome(bench: Bench) -> N
         engine = bench.engine()
         await engine.start()
         bench.files.hold()
-        with pytest.raises(OutcomeUnknown, match="read the state before repeating it"):
+        with pytest.raises(ProposalOutcomeUnknown, match="read the state before repeating it"):
             await engine.propose(b"slow", timeout_s=0.05)
         bench.files.gate.set()
         await engine.propose(b"next", timeout_s=TIMEOUT_S)
         assert bench.machine.commands == [b"slow", b"next"]
-        assert bench.recorder.failures == ["OutcomeUnknown"]
+        assert bench.recorder.failures == ["ProposalOutcomeUnknown"]
         await engine.stop()
 
     run(body)
@@ -213,7 +213,7 @@ def test_a_state_machine_that_raises_stops_the_engine(bench: Bench) -> None:
     async def body() -> None:
         engine = bench.engine()
         await engine.start()
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(ProposalOutcomeUnknown):
             await engine.propose(b"poison", timeout_s=TIMEOUT_S)
         with pytest.raises(ApplyFailed, match="cannot apply log entry 3"):
             await engine.wait_stopped()

@@ -13,7 +13,7 @@ from orch_model.support import logs
 from orch_raft import driver
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
-from orch_raft.errors import MembershipError, NotLeader, OutcomeUnknown, ProposalError, ReadUnconfirmed, Removed
+from orch_raft.errors import MembershipError, NotLeader, ProposalError, ProposalOutcomeUnknown, ReadUnconfirmed, Removed
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import found_cluster, prepare_joiner
 from unit.raft.counting_machine import CountingMachine
@@ -169,7 +169,7 @@ def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> None:
         await new.read_barrier()
         commands = cluster.machines[new.status().member_id].commands
         assert commands == [*(b"%d" % number for number in range(50)), b"after"]
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(ProposalOutcomeUnknown):
             await lost
         with pytest.raises(NotLeader):
             await old.propose(b"x", timeout_s=TIMEOUT_S)

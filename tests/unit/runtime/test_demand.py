@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from orch_runtime.supervisor.demand import CALM_S, MOST, REMEMBERED_S, Demand
+from orch_runtime.supervisor.demand import CALM_S, MOST, REMEMBERED_S, StartRate
 
 LARGE = 1 << 40
 
 
 def test_a_burst_is_remembered_for_a_time() -> None:
     """After many starts at once as many spares are kept, once it is calm; later the usual few again."""
-    demand = Demand(4, LARGE)
+    demand = StartRate(4, LARGE)
     assert (demand.wanted(0.0), demand.changes_in(0.0)) == ((4, 4), None)
     for number in range(50):
         demand.asked(100.0 + number / 100)
@@ -26,12 +26,12 @@ def test_a_burst_is_remembered_for_a_time() -> None:
 
 def test_its_bounds() -> None:
     """Starts one after another are no burst; many are bounded; who wants no spares gets none."""
-    steady = Demand(4, LARGE)
+    steady = StartRate(4, LARGE)
     for number in range(1000):
         steady.asked(number / 100)
         steady.refilled()
     assert steady.wanted(20.0) == (4, 4)
-    slow, fast, none = Demand(4, LARGE), Demand(4, LARGE), Demand(0, LARGE)
+    slow, fast, none = StartRate(4, LARGE), StartRate(4, LARGE), StartRate(0, LARGE)
     for number in range(1000):
         slow.asked(number * (CALM_S + 1))
         fast.asked(number / 1000)
@@ -39,7 +39,7 @@ def test_its_bounds() -> None:
     assert slow.wanted(1e4) == (4, 4)
     assert fast.wanted(10.0) == (MOST, MOST)
     assert none.wanted(10.0) == (0, 0)
-    small = Demand(4, 1 << 30)
+    small = StartRate(4, 1 << 30)
     for number in range(1000):
         small.asked(number / 1000)
     assert small.wanted(10.0) == (10, 10), "a fiftieth of 1 GiB"

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from orch_runtime.config import default_config
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.config.resources import read_limits
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.oci.cgroup import read_extra_writes
@@ -79,7 +79,7 @@ def _read(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
             continue
     try:
         resources = read_spec(config, "/bundle").resources
-        read_limits(Reader(resources, "linux.resources", []))
+        read_limits(ConfigReader(resources, "linux.resources", []))
         for version in (1, 2):
             read_extra_writes(resources, version)
     except InvalidConfig:

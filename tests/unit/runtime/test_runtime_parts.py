@@ -172,11 +172,11 @@ def test_journal_follows_a_new_file(tmp_path: Path) -> None:
 def test_errors_cross_the_wire() -> None:
     """Every error arrives as what it was, with its fields."""
     for failure in (
-        errors.NotFound("x"),
+        errors.ContainerNotFound("x"),
         errors.StartFailed("y", 127),
         errors.InvalidConfig("a.b", "is wrong"),
         errors.KernelError("mount", errno.EPERM, "/x"),
-        errors.Refused("z"),
+        errors.SupervisorRefused("z"),
     ):
         copy = errors.from_wire(failure.kind, str(failure), failure.details())
         assert type(copy) is type(failure)

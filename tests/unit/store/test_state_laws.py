@@ -14,9 +14,9 @@ from orch_manager.store.schema import KINDS, SCHEMA, StoreObject
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.store import Store
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay, Transaction
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Service, StoreSnapshotHeader, Task
-from orch_raft.engine import Engine, StateMachine
+from orch_raft.engine import ConsensusEngine, StateMachine
 from orch_raft.limits import EngineOptions
 from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, service, task
@@ -59,7 +59,7 @@ def perform(tx: Transaction, plan: Sequence[tuple[str, str, str, str, int]]) -> 
             tx.create(item)
 
 
-def check_indexes(reader: State | Overlay) -> None:
+def check_indexes(reader: State | PendingState) -> None:
     """Every index gives exactly what a scan gives, for every key in use."""
     for kind in KINDS:
         schema = SCHEMA[kind]
@@ -73,7 +73,7 @@ def check_indexes(reader: State | Overlay) -> None:
                     assert len(found) <= 1
 
 
-def contents(reader: State | Overlay) -> dict[tuple[str, str], bytes]:
+def contents(reader: State | PendingState) -> dict[tuple[str, str], bytes]:
     """Everything, in a form that can be compared."""
     return {
         (SCHEMA[kind].label, item.id): item.SerializeToString(deterministic=True)
@@ -82,7 +82,7 @@ def contents(reader: State | Overlay) -> dict[tuple[str, str], bytes]:
     }
 
 
-def no_engine(_machine: StateMachine) -> Engine:
+def no_engine(_machine: StateMachine) -> ConsensusEngine:
     """For stores that only apply."""
     return None  # type: ignore[return-value]  # nothing is proposed
 
@@ -96,7 +96,7 @@ def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
     """
     leader, follower = Store(no_engine, verify=True), Store(no_engine, verify=True)
     for index, entry in enumerate(entries, start=2):
-        overlay = Overlay(leader._state)
+        overlay = PendingState(leader._state)
         transactions = []
         for plan in entry:
             tx = Transaction(overlay, 1000 + index)
@@ -142,7 +142,7 @@ def test_a_refused_transaction_in_an_entry_leaves_its_neighbours(bench: StoreBen
     def encoded(*functions: object) -> bytes:
         transactions = []
         for function in functions:
-            tx = Transaction(Overlay(store._state), 5)
+            tx = Transaction(PendingState(store._state), 5)
             function(tx)  # type: ignore[operator]  # from objects.py
             transactions.append(tx.changes.SerializeToString())
         return encode_entry(transactions)

@@ -5,20 +5,20 @@ import asyncio
 import pytest
 
 from orch_manager.store.errors import (
-    AlreadyExists,
+    DuplicateId,
     NameTaken,
     ObjectMutated,
     ObjectNotFound,
-    OutOfDate,
     StoreBusy,
     TransactionTooLarge,
     UnknownIndex,
+    VersionConflict,
 )
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.writes import observed_writes
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task
-from orch_raft.errors import EngineStopped, NotLeader, OutcomeUnknown
+from orch_raft.errors import EngineStopped, NotLeader, ProposalOutcomeUnknown
 from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, service, task
 
@@ -142,13 +142,13 @@ def test_an_update_of_an_old_version_is_refused(bench: StoreBench) -> None:
             return_exceptions=True,
         )
         assert outcomes[0] is None
-        assert isinstance(outcomes[1], OutOfDate)
-        with pytest.raises(OutOfDate, match="read it again and repeat the change"):
+        assert isinstance(outcomes[1], VersionConflict)
+        with pytest.raises(VersionConflict, match="read it again and repeat the change"):
             await store.update(lambda tx: tx.update(based_on_stored("n3")), reason="test")
         assert [each.id for each in store.find(Task, node_id="n1")] == ["t1"]
 
         def notices_at_once(tx: Transaction) -> None:
-            with pytest.raises(OutOfDate):
+            with pytest.raises(VersionConflict):
                 tx.update(based_on_stored("n4"))
 
         await store.update(notices_at_once, reason="test")
@@ -228,7 +228,7 @@ def test_impossible_changes_are_refused(bench: StoreBench) -> None:
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        with pytest.raises(AlreadyExists):
+        with pytest.raises(DuplicateId):
             await store.update(create(task("t1")), reason="test")
         with pytest.raises(ObjectNotFound):
             await store.update(move("t2", "n1"), reason="test")
@@ -373,7 +373,7 @@ def test_a_waiting_write_is_bounded_in_time(bench: StoreBench) -> None:
         under_way = asyncio.create_task(store.update(create(task("t1")), reason="test", timeout_s=0.1))
         await asyncio.sleep(0.02)
         waiting = asyncio.create_task(store.update(create(task("t2")), reason="test", timeout_s=0.1))
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(ProposalOutcomeUnknown):
             await under_way
         with pytest.raises(StoreBusy, match="nothing was written"):
             await waiting
@@ -400,7 +400,7 @@ def forget_answers(store: Store, *, arrives_late: bool) -> list[asyncio.Task[obj
         else:
             send()
             await asyncio.sleep(0)
-        raise OutcomeUnknown("the test says so")
+        raise ProposalOutcomeUnknown("the test says so")
 
     store.engine.propose = forgetful  # type: ignore[method-assign,assignment]  # an answer lost on its way
     return lost
@@ -412,7 +412,7 @@ def test_after_an_unknown_outcome_the_log_settles_first(bench: StoreBench) -> No
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
         lost = forget_answers(store, arrives_late=False)
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(ProposalOutcomeUnknown):
             await store.update(move("t1", "n1"), reason="test")
         assert await store.update(lambda tx: tx.edit(Task, "t1").node_id, reason="test") == "n1"
         await asyncio.gather(*lost)
@@ -426,14 +426,14 @@ def test_a_transaction_that_was_overtaken_is_refused(bench: StoreBench) -> None:
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
         lost = forget_answers(store, arrives_late=True)
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(ProposalOutcomeUnknown):
             await store.update(move("t1", "n1"), reason="test")
 
         def two_changes(tx: Transaction) -> None:
             tx.create(task("t2"))
             move("t1", "n2")(tx)
 
-        with pytest.raises(OutOfDate):
+        with pytest.raises(VersionConflict):
             await store.update(two_changes, reason="test")
         await asyncio.gather(*lost)
         assert [each.id for each in store.find(Task, node_id="n1")] == ["t1"]
@@ -459,7 +459,7 @@ def test_a_refusal_that_rests_on_a_write_waits_until_that_is_committed(bench: St
         assert not second.done()
         held.set()
         await first
-        with pytest.raises(AlreadyExists):
+        with pytest.raises(DuplicateId):
             await second
 
     bench.run(body)
@@ -470,7 +470,7 @@ def test_a_refusal_that_rests_on_a_write_that_was_lost_is_thought_over(bench: St
 
     async def body(store: Store) -> None:
         propose = store.engine.propose
-        errors = [OutcomeUnknown("the test says so"), NotLeader(None, 1)]
+        errors = [ProposalOutcomeUnknown("the test says so"), NotLeader(None, 1)]
 
         async def losing(data: bytes, *, timeout_s: float) -> object:
             store.engine.propose = propose  # type: ignore[method-assign]  # only this once
@@ -479,7 +479,7 @@ def test_a_refusal_that_rests_on_a_write_that_was_lost_is_thought_over(bench: St
         store.engine.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
         both = (store.update(create(task("t1")), reason="test") for _ in range(2))
         first, second = await asyncio.gather(*both, return_exceptions=True)
-        assert isinstance(first, OutcomeUnknown)
+        assert isinstance(first, ProposalOutcomeUnknown)
         assert second is None
         assert store.get(Task, "t1") is not None
         store.engine.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
@@ -499,7 +499,7 @@ def test_whether_a_call_wrote_is_told(bench: StoreBench) -> None:
             await asyncio.gather(store.update(create(task("t1")), reason="test"))
             assert writes.any
         with observed_writes() as writes:
-            with pytest.raises(AlreadyExists):
+            with pytest.raises(DuplicateId):
                 await store.update(create(task("t1")), reason="test")
             assert not writes.any
 

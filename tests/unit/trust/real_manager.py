@@ -19,7 +19,7 @@ from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_rpc.addresses import Address
-from orch_rpc.bootstrap import FoundedTrust, found_trust
+from orch_rpc.bootstrap import ClusterTrust, bootstrap_trust
 from orch_rpc.certificates import Authority
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
@@ -32,7 +32,7 @@ FOUNDER = "manager1"
 _START_WAIT_S = 25.0
 
 
-def _founding(trust: FoundedTrust, address: Address) -> StoreChanges:
+def _founding(trust: ClusterTrust, address: Address) -> StoreChanges:
     """What orchd writes for a new cluster."""
     cluster = Cluster(id=CLUSTER_ID, root_ca=trust.root_ca)
     cluster.spec.annotations.name = "default"
@@ -61,7 +61,7 @@ class RealManager:
         self.folder = folder
         self.address = Address("127.0.0.1", free_ports(2))
         self.socket = folder / "manager.sock"
-        self.trust = found_trust(CLUSTER_ID, FOUNDER, now_unix_ms=now_unix_ms())
+        self.trust = bootstrap_trust(CLUSTER_ID, FOUNDER, now_unix_ms=now_unix_ms())
         root = Authority(self.trust.root_ca.certificate_pem, self.trust.root_ca.key_pem)
         #: Issues what the cluster's own root would.
         self.cluster = TestCluster(CLUSTER_ID, root)

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 
 from orch_agent.daemon import certificate_renewal as node_certificates
-from orch_agent.daemon.certificate_renewal import CertificateKeeper, Joined
+from orch_agent.daemon.certificate_renewal import CertificateRenewer, Joined
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
@@ -362,7 +362,7 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
             """The worker's role stays."""
 
         keepers = {
-            name: CertificateKeeper(identities, lambda: (str(manager.address),))
+            name: CertificateRenewer(identities, lambda: (str(manager.address),))
             for name, identities in ((before.name, store), (FOUNDER, manager.identities))
         }
         running = [asyncio.create_task(keeper.run(ignore)) for keeper in keepers.values()]
@@ -384,7 +384,7 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
         late_folder.mkdir()
         late = IdentityStore(late_folder)
         late.save(joined.identity)
-        keepers["late"] = CertificateKeeper(late, lambda: (str(manager.address),))
+        keepers["late"] = CertificateRenewer(late, lambda: (str(manager.address),))
         running.append(asyncio.create_task(keepers["late"].run(ignore)))
         while (status := await manager.root_status()).phase != ca.ROOT_PHASE_STEADY:
             assert time.monotonic() < deadline, status

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from orch_proto import defaults
 from orch_rpc import certificates, tokens
-from orch_rpc.bootstrap import found_trust
+from orch_rpc.bootstrap import bootstrap_trust
 from orch_rpc.certificates import CertificateRole, Subject
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 from orch_rpc.identity import Identity, IdentitySource, IdentityStore
@@ -118,7 +118,7 @@ def test_a_token_keeps_its_secret_to_itself() -> None:
 def test_private_keys_are_in_no_representation() -> None:
     """Identities, authorities and founded trust can be logged without giving a key away."""
     cluster = TestCluster()
-    founded = found_trust("c", "n", now_unix_ms=now_unix_ms())
+    founded = bootstrap_trust("c", "n", now_unix_ms=now_unix_ms())
     for text in (repr(cluster.manager()), repr(cluster.authority), repr(founded)):
         assert "PRIVATE" not in text
 

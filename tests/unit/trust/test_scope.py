@@ -14,7 +14,7 @@ from orch_manager.authorization.ownership import hide_other_stacks
 from orch_manager.authorization.scope import StackScope, rechecked
 from orch_manager.labels import NAMESPACE_LABEL
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import Overlay, Transaction
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.task_states import RUNNING
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCallResult
@@ -31,7 +31,7 @@ LIMITED = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
 @pytest.fixture
 def scope() -> StackScope:
     """A cluster with the stacks shop and blog, each with a service, a secret and a network."""
-    reader = Overlay(State())
+    reader = PendingState(State())
     for name in ("shop", "blog"):
         stack = Stack(id=f"{name}-id")
         stack.annotations.name = name
@@ -156,7 +156,7 @@ def test_a_limited_user_cannot_unblock_cloud_metadata() -> None:
         spec.driver_options["cloud-metadata"] = "true"
     for method, request in (("ApplyStack", apply), ("Create", create)):
         with pytest.raises(PermissionDenied, match="cloud-metadata"):
-            StackScope(Overlay(State()))(LIMITED, f"Control/{method}", request)
+            StackScope(PendingState(State()))(LIMITED, f"Control/{method}", request)
 
 
 def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
@@ -179,7 +179,7 @@ def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
 )
 def test_a_chosen_subnet_cannot_block_outside_addresses(subnet: str, *, is_allowed: bool) -> None:
     """A subnet is unreachable for all other stacks, so it must be an unrouted part of the pool, or already in use."""
-    reader, node, network = Overlay(State()), Node(id="node"), Network(id="network")
+    reader, node, network = PendingState(State()), Node(id="node"), Network(id="network")
     node.description.routes.append("10.9.0.0/16")
     network.spec.annotations.name = "shop_net"
     network.spec.ipam.pools.add(subnet="172.20.0.0/24")
@@ -260,7 +260,7 @@ def test_privileges_that_an_admin_deployed_stay_out_of_reach() -> None:
 
 def test_a_reference_is_checked_again_when_it_is_written() -> None:
     """Once the user's secret "id" is gone, its name is a prefix of a foreign secret's id."""
-    state = Overlay(state_with((Secret, "id", ""), (Secret, "bank_key", "bank")))
+    state = PendingState(state_with((Secret, "id", ""), (Secret, "bank_key", "bank")))
     request = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="id")
     context = contextvars.copy_context()
     context.run(calling_as, replace(LIMITED, stack_prefix="id"), "Control/Remove")

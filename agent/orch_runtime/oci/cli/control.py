@@ -14,7 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from orch_runtime.oci.cli.main import Log
+    from orch_runtime.oci.cli.main import CommandLog
     from orch_runtime.oci.cli.options import Arguments
 
 
@@ -52,7 +52,7 @@ def _exec_process(arguments: Arguments, config: dict[str, Any]) -> dict[str, Any
     return process
 
 
-def _exec(arguments: Arguments, log: Log) -> int:
+def _exec(arguments: Arguments, log: CommandLog) -> int:
     from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time of the other commands
     from orch_runtime.oci.config.process import no_effect, read_process_spec  # noqa: PLC0415
     from orch_runtime.oci.exec import ExecRequest, execute_in  # noqa: PLC0415
@@ -102,7 +102,7 @@ def _exec(arguments: Arguments, log: Log) -> int:
     return console.wait_forwarding(pid)
 
 
-def _freeze(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _freeze(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     store, record = load(arguments)
     pausing = arguments.command == "pause"
     status = status_of(store, record)
@@ -113,7 +113,7 @@ def _freeze(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all ve
     return 0
 
 
-def _update(arguments: Arguments, log: Log) -> int:
+def _update(arguments: Arguments, log: CommandLog) -> int:
     store, record = load(arguments)
     if store.status(record) == "stopped":
         raise WrongState(f"cannot update container {record.id}: it is stopped")

@@ -14,11 +14,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from orch_runtime.oci.cli.main import Log
+    from orch_runtime.oci.cli.main import CommandLog
     from orch_runtime.oci.cli.options import Arguments
 
 
-def _list(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _list(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     store = open_store(arguments)
     states = [oci_state(record, status_of(store, record)) for record in store.all()]
     if arguments.quiet:
@@ -35,7 +35,7 @@ def _list(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verb
     return 0
 
 
-def _ps(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _ps(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     _, record = load(arguments)
     pids = sorted(ContainerCgroup(record.cgroup).processes())
     if arguments.format == "json":
@@ -64,7 +64,7 @@ def _interval_s(text: str) -> float:
     raise InvalidConfig("--interval", f"{text!r} must be a duration above zero such as 5s or 500ms")
 
 
-def _events(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _events(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     import select  # noqa: PLC0415 -- start-up time of the others
 
     from orch_runtime.oci.cli.stats import stats_document  # noqa: PLC0415
@@ -90,14 +90,11 @@ def _events(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all ve
         print(write_json(stats_document(record.id, record.pid, cgroup)), flush=True)
 
 
-def _features(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _features(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     from orch_runtime.capabilities import NUMBERS, last_capability  # noqa: PLC0415 -- start-up time of the others
     from orch_runtime.config import seccomp  # noqa: PLC0415
     from orch_runtime.oci.cli.main import SPEC_VERSION  # noqa: PLC0415
-    from orch_runtime.oci.config import (
-        mount_options,  # noqa: PLC0415
-        spec,  # noqa: PLC0415
-    )
+    from orch_runtime.oci.config import mount_options, spec  # noqa: PLC0415
     from orch_runtime.oci.config.scheduling import MEMORY_FLAGS, MEMORY_MODES  # noqa: PLC0415
 
     document = {
@@ -135,7 +132,7 @@ def _change_for_other_users(config: dict[str, Any]) -> None:
         mount["options"] = [option for option in mount["options"] if not option.startswith("gid=")]
 
 
-def _spec(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     from orch_runtime.config.defaults import DEFAULT_CAPABILITIES, default_config  # noqa: PLC0415 -- start-up time
 
     # As in runc's template. The supervisor and the routers, which contain these two for tasks, are absent here.

@@ -4,34 +4,34 @@ from __future__ import annotations
 
 import os
 
-from orch_runtime.errors import InvalidConfig, NotFound, StartFailed, WrongState
+from orch_runtime.errors import ContainerNotFound, InvalidConfig, StartFailed, WrongState
 from orch_runtime.oci.cgroup import ContainerCgroup
 from orch_runtime.oci.cli.options import DEFAULT_ROOT
 from orch_runtime.oci.lifecycle import delete, start
-from orch_runtime.oci.state import Record, Store, oci_state, send_signal
+from orch_runtime.oci.state import ContainerRecord, StateDirectory, oci_state, send_signal
 from orch_runtime.signals import signal_number
 from orch_runtime.values import replace, write_json
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.oci.cli.main import Log
+    from orch_runtime.oci.cli.main import CommandLog
     from orch_runtime.oci.cli.options import Arguments
     from orch_runtime.oci.launch import CreateRequest
 
 
-def open_store(arguments: Arguments) -> Store:
+def open_store(arguments: Arguments) -> StateDirectory:
     """Return the store below `--root`, or where its user's would be."""
     own = os.environ.get("XDG_RUNTIME_DIR", "") if os.geteuid() else ""
-    return Store(os.path.abspath(arguments.root or (f"{own}/orch-runtime" if own else DEFAULT_ROOT)))
+    return StateDirectory(os.path.abspath(arguments.root or (f"{own}/orch-runtime" if own else DEFAULT_ROOT)))
 
 
-def load(arguments: Arguments) -> tuple[Store, Record]:
+def load(arguments: Arguments) -> tuple[StateDirectory, ContainerRecord]:
     """Return the store, and the container that is named."""
     store = open_store(arguments)
     return store, store.load(arguments.id)
 
 
-def status_of(store: Store, record: Record) -> str:
+def status_of(store: StateDirectory, record: ContainerRecord) -> str:
     """Return the container's status, "paused" among them."""
     status = store.status(record)
     return "paused" if status == "running" and ContainerCgroup(record.cgroup).frozen() else status
@@ -48,7 +48,7 @@ def preserved(arguments: Arguments) -> tuple[int, ...]:
     return preserved_descriptors(count)
 
 
-def warn(log: Log, warnings: list[str]) -> None:
+def warn(log: CommandLog, warnings: list[str]) -> None:
     """Log warnings."""
     for warning in warnings:
         log.write("warning", warning)
@@ -71,7 +71,7 @@ def _request(arguments: Arguments) -> CreateRequest:
     )
 
 
-def _create(arguments: Arguments, log: Log) -> int:
+def _create(arguments: Arguments, log: CommandLog) -> int:
     from orch_runtime.oci.launch import Launcher  # noqa: PLC0415 -- start-up time of the other commands
 
     request = _request(arguments)
@@ -87,7 +87,7 @@ def _create(arguments: Arguments, log: Log) -> int:
     return 0
 
 
-def _run(arguments: Arguments, log: Log) -> int:
+def _run(arguments: Arguments, log: CommandLog) -> int:
     from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time of the other commands
     from orch_runtime.oci.launch import Launcher, end_child, read_config  # noqa: PLC0415
 
@@ -125,19 +125,19 @@ def _run(arguments: Arguments, log: Log) -> int:
     return code
 
 
-def _start(arguments: Arguments, log: Log) -> int:
+def _start(arguments: Arguments, log: CommandLog) -> int:
     store, record = load(arguments)
     warn(log, start(store, record))
     return 0
 
 
-def _state(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _state(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     store, record = load(arguments)
     print(write_json(oci_state(record, status_of(store, record)), "  "))
     return 0
 
 
-def _kill(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verbs
+def _kill(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     number = signal_number(arguments.signal or "TERM")
     store, record = load(arguments)
     cgroup = ContainerCgroup(record.cgroup, record.pid)
@@ -156,10 +156,10 @@ def _kill(arguments: Arguments, log: Log) -> int:  # noqa: ARG001 -- as all verb
     return 0
 
 
-def _delete(arguments: Arguments, log: Log) -> int:
+def _delete(arguments: Arguments, log: CommandLog) -> int:
     try:
         store, record = load(arguments)
-    except NotFound:
+    except ContainerNotFound:
         if arguments.force:
             # Half of a container, whose creator was killed before it wrote the state file.
             open_store(arguments).remove(arguments.id)

@@ -22,7 +22,7 @@ SPEC_VERSION = "1.3.0"
 _VERSION = f"orch-runtime version 0.1.0\nspec: {SPEC_VERSION}\n"
 
 
-class Log:
+class CommandLog:
     """Errors and warnings: to standard error, and to `--log` in the form that engines read."""
 
     def __init__(self, path: str, form: str) -> None:
@@ -50,7 +50,7 @@ class Log:
             sys.stderr.write(f"orch-runtime: --log {self._path}: {error.strerror}\n")
 
 
-def _verb(command: str) -> Callable[[Arguments, Log], int]:
+def _verb(command: str) -> Callable[[Arguments, CommandLog], int]:
     """Return what carries out a command, loading no more than that: an engine waits for each of them."""
     if command in ("exec", "pause", "resume", "update"):
         from orch_runtime.oci.cli.control import VERBS  # noqa: PLC0415
@@ -75,10 +75,10 @@ def main(words: Sequence[str]) -> int:
     if arguments.log and not os.access(arguments.log if os.path.exists(arguments.log) else folder, os.W_OK):
         sys.stderr.write(f"orch-runtime: --log {arguments.log}: cannot be written; is its folder there?\n")
         return 1
-    return _run(arguments, Log(arguments.log, arguments.log_format))
+    return _run(arguments, CommandLog(arguments.log, arguments.log_format))
 
 
-def _run(arguments: Arguments, log: Log) -> int:
+def _run(arguments: Arguments, log: CommandLog) -> int:
     try:
         return _verb(arguments.command)(arguments, log)
     except StartFailed as failure:

@@ -9,7 +9,7 @@ from orch_runtime.values import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.config.reader import Reader
+    from orch_runtime.config.reader import ConfigReader
 
 ATTRIBUTE_ATIME_MASK = 0x70
 # Option to (mount attribute, set or clear); include/uapi/linux/mount.h.
@@ -78,7 +78,7 @@ def _merge(option: str, attributes: list[int]) -> None:
         attributes[1] |= ATTRIBUTE_ATIME_MASK if bit & ATTRIBUTE_ATIME_MASK else bit
 
 
-def _inline_maps(reader: Reader, text: str) -> tuple[tuple[IdMap, ...], tuple[IdMap, ...]]:
+def _inline_maps(reader: ConfigReader, text: str) -> tuple[tuple[IdMap, ...], tuple[IdMap, ...]]:
     """Read `uids=0-1000-10#10-11-5;gids=...`, which podman and crun write behind `idmap=`."""
     found: dict[str, tuple[IdMap, ...]] = {}
     for part in text.split(";"):
@@ -90,7 +90,7 @@ def _inline_maps(reader: Reader, text: str) -> tuple[tuple[IdMap, ...], tuple[Id
     return found.get("uids", ()), found.get("gids", ())
 
 
-def read_mount(reader: Reader, bundle: str) -> OciMount:  # noqa: PLR0912 -- one branch for each kind of option
+def read_mount(reader: ConfigReader, bundle: str) -> OciMount:  # noqa: PLR0912 -- one branch for each kind of option
     """Read one entry of `mounts`; a relative bind source is relative to the bundle.
 
     Raises:

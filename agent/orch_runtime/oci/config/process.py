@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_runtime.config.parts import read_capabilities, read_rlimits, read_user
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.values import value
 
 TYPE_CHECKING = False
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Any
 
-    from orch_runtime.oci.config.scheduling import Scheduler
+    from orch_runtime.oci.config.scheduling import SchedulingAttributes
     from orch_runtime.plan import ProcessPlan
 
 _SCHEDULING = ("scheduler", "ioPriority", "execCPUAffinity")
@@ -32,12 +32,12 @@ class ProcessSpec:
     apparmor_profile: str
     selinux_label: str
     io_priority: int | None
-    scheduler: Scheduler | None
+    scheduler: SchedulingAttributes | None
     first_processors: frozenset[int]
     processors: frozenset[int]
 
 
-def _scheduling(process: Reader) -> dict[str, Any]:
+def _scheduling(process: ConfigReader) -> dict[str, Any]:
     if not any(process.has(key) for key in _SCHEDULING):
         nothing: frozenset[int] = frozenset()
         return {"io_priority": None, "scheduler": None, "first_processors": nothing, "processors": nothing}
@@ -65,7 +65,7 @@ def read_process_spec(document: object, path: str = "process", unknown: list[str
     Raises:
         InvalidConfig: naming the JSON path.
     """
-    process = Reader(document, path, [] if unknown is None else unknown)
+    process = ConfigReader(document, path, [] if unknown is None else unknown)
     args = process.texts("args", 65536)
     if not args or not args[0]:
         raise process.fail("args", "must name a program")

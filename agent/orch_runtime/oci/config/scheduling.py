@@ -12,7 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from orch_runtime.config.reader import Reader
+    from orch_runtime.config.reader import ConfigReader
 
 _MACHINE = os.uname().machine
 _SYS_IOPRIO_SET = {"x86_64": 251, "aarch64": 30, "riscv64": 30}[_MACHINE]
@@ -42,7 +42,7 @@ _MAX_TIME_NS = (1 << 64) - 1
 
 
 @value
-class Scheduler:
+class SchedulingAttributes:
     """`process.scheduler`, as sched_setattr(2) takes it; times in nanoseconds."""
 
     policy: int
@@ -62,7 +62,7 @@ class MemoryPolicy:
     nodes: int
 
 
-def read_numbers(reader: Reader, key: str) -> frozenset[int]:
+def read_numbers(reader: ConfigReader, key: str) -> frozenset[int]:
     """Read a list such as "0-3,7"; empty when absent.
 
     Raises:
@@ -79,7 +79,7 @@ def read_numbers(reader: Reader, key: str) -> frozenset[int]:
     return frozenset(found)
 
 
-def _flags(reader: Reader, known: Mapping[str, int]) -> int:
+def _flags(reader: ConfigReader, known: Mapping[str, int]) -> int:
     flags = 0
     for name in reader.texts("flags", 16):
         if name not in known:
@@ -88,14 +88,14 @@ def _flags(reader: Reader, known: Mapping[str, int]) -> int:
     return flags
 
 
-def _choice(reader: Reader, key: str, known: Mapping[str, int]) -> int:
+def _choice(reader: ConfigReader, key: str, known: Mapping[str, int]) -> int:
     name = reader.text(key)
     if name not in known:
         raise reader.fail(key, f"{name!r} is none of {', '.join(known)}")
     return known[name]
 
 
-def read_scheduler(process: Reader) -> Scheduler | None:
+def read_scheduler(process: ConfigReader) -> SchedulingAttributes | None:
     """Read `process.scheduler`."""
     if not process.has("scheduler"):
         return None
@@ -112,14 +112,14 @@ def read_scheduler(process: Reader) -> Scheduler | None:
         raise reader.fail(
             "runtime", "must be above zero and at most deadline, and that at most period (SCHED_DEADLINE)"
         )
-    scheduler = Scheduler(
+    scheduler = SchedulingAttributes(
         policy, reader.integer("nice", -20, 19, 0), priority, _flags(reader, _SCHEDULER_FLAGS), *times
     )
     reader.finish()
     return scheduler
 
 
-def read_io_priority(process: Reader) -> int | None:
+def read_io_priority(process: ConfigReader) -> int | None:
     """Read `process.ioPriority` as ioprio_set(2) takes it."""
     if not process.has("ioPriority"):
         return None
@@ -129,7 +129,7 @@ def read_io_priority(process: Reader) -> int | None:
     return priority
 
 
-def read_memory_policy(linux: Reader) -> MemoryPolicy | None:
+def read_memory_policy(linux: ConfigReader) -> MemoryPolicy | None:
     """Read `linux.memoryPolicy`."""
     if linux.raw.get("memoryPolicy") is None:
         linux.ignore("memoryPolicy")
@@ -152,7 +152,7 @@ def set_io_priority(priority: int) -> None:
         calls.raise_errno("ioprio_set", f"process.ioPriority = {priority}")
 
 
-def set_scheduler(scheduler: Scheduler) -> None:
+def set_scheduler(scheduler: SchedulingAttributes) -> None:
     """Set how this process gets its turns."""
     size = 48  # struct sched_attr, first version
     attributes = struct.pack(

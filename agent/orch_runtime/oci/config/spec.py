@@ -9,7 +9,7 @@ from __future__ import annotations
 import posixpath
 
 from orch_runtime.config.parts import read_devices, read_sysctls
-from orch_runtime.config.reader import Reader
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.id_maps import IdMap, read_id_maps
 from orch_runtime.kernel import process as kernel
@@ -92,7 +92,7 @@ class ContainerSpec:
     unknown_keys: tuple[str, ...]
 
 
-def _hooks(top: Reader) -> dict[str, tuple[Hook, ...]]:
+def _hooks(top: ConfigReader) -> dict[str, tuple[Hook, ...]]:
     hooks = top.reader("hooks")
     found: dict[str, tuple[Hook, ...]] = {}
     for stage in HOOK_STAGES:
@@ -112,7 +112,7 @@ def _hooks(top: Reader) -> dict[str, tuple[Hook, ...]]:
     return found
 
 
-def _namespaces(linux: Reader) -> tuple[frozenset[str], tuple[tuple[str, str], ...]]:
+def _namespaces(linux: ConfigReader) -> tuple[frozenset[str], tuple[tuple[str, str], ...]]:
     new: set[str] = set()
     joined: dict[str, str] = {}
     for entry in linux.readers("namespaces", 16):
@@ -130,7 +130,7 @@ def _namespaces(linux: Reader) -> tuple[frozenset[str], tuple[tuple[str, str], .
     return frozenset(new), tuple(joined.items())
 
 
-def _time_offsets(linux: Reader) -> tuple[tuple[str, int, int], ...]:
+def _time_offsets(linux: ConfigReader) -> tuple[tuple[str, int, int], ...]:
     offsets = linux.reader("timeOffsets")
     found = []
     for clock in ("monotonic", "boottime"):
@@ -141,7 +141,7 @@ def _time_offsets(linux: Reader) -> tuple[tuple[str, int, int], ...]:
     return tuple(found)
 
 
-def _memory_policy(linux: Reader) -> MemoryPolicy | None:
+def _memory_policy(linux: ConfigReader) -> MemoryPolicy | None:
     if linux.raw.get("memoryPolicy") is None:
         linux.ignore("memoryPolicy")
         return None
@@ -150,7 +150,7 @@ def _memory_policy(linux: Reader) -> MemoryPolicy | None:
     return read_memory_policy(linux)
 
 
-def _network_devices(linux: Reader, kinds: frozenset[str]) -> tuple[tuple[str, str], ...]:
+def _network_devices(linux: ConfigReader, kinds: frozenset[str]) -> tuple[tuple[str, str], ...]:
     """Read `linux.netDevices` as (name on the host, name in the container)."""
     devices = linux.reader("netDevices")
     found = []
@@ -171,7 +171,7 @@ def _network_devices(linux: Reader, kinds: frozenset[str]) -> tuple[tuple[str, s
 
 
 def _sysctls(
-    linux: Reader, new: frozenset[str], joined: tuple[tuple[str, str], ...], domainname: str
+    linux: ConfigReader, new: frozenset[str], joined: tuple[tuple[str, str], ...], domainname: str
 ) -> tuple[tuple[str, str], ...]:
     kinds = new | {kind for kind, _ in joined}
     entries = read_sysctls(linux, "new" if "network" in kinds else "host")
@@ -187,7 +187,7 @@ def _sysctls(
     return tuple((path, text) for path, text in entries)
 
 
-def _absolute_paths(linux: Reader, key: str) -> tuple[str, ...]:
+def _absolute_paths(linux: ConfigReader, key: str) -> tuple[str, ...]:
     paths = linux.texts(key)
     for position, path in enumerate(paths):
         if not path.startswith("/"):
@@ -202,7 +202,7 @@ def read_spec(config: object, bundle: str) -> ContainerSpec:
         InvalidConfig: naming the JSON path of what is wrong or not supported.
     """
     unknown: list[str] = []
-    top = Reader(config, "", unknown)
+    top = ConfigReader(config, "", unknown)
     version = top.text("ociVersion")
     if not version.startswith("1."):
         raise top.fail("ociVersion", f"must be a 1.x version of the OCI runtime specification, not {version!r}")

@@ -26,7 +26,7 @@ from orch_compose.syntax.units import parse_duration_ms
 from orch_proto import defaults
 
 if TYPE_CHECKING:
-    from orch_cli.deploy.wait import Outcome
+    from orch_cli.deploy.wait import WaitResult
     from orch_proto.control_pb2 import ApplyStackRequest, ApplyStackResponse, ObjectChange
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
@@ -291,7 +291,7 @@ async def _wait(
     return outcome.status
 
 
-def _print_summary(outcome: Outcome, stack: str) -> None:
+def _print_summary(outcome: WaitResult, stack: str) -> None:
     from orch_cli.output.listing import table_lines
     from orch_cli.output.publishing import publishing_lines
     from orch_cli.output.units import format_elapsed
@@ -315,11 +315,11 @@ def _print_summary(outcome: Outcome, stack: str) -> None:
     sys.stdout.flush()
 
 
-async def _explain(stub: ControlAsyncStub, outcome: Outcome, stack: str, timeout_s: float) -> None:
+async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, timeout_s: float) -> None:
     """Says why a deploy did not succeed, with the last output of what failed."""
-    from orch_cli.deploy.convergence import Verdict
+    from orch_cli.deploy.convergence import ServiceConvergence
 
-    troubled = [service for service in outcome.services if service.verdict is not Verdict.CONVERGED]
+    troubled = [service for service in outcome.services if service.verdict is not ServiceConvergence.CONVERGED]
     for service in troubled[:10]:
         if service.failing_task:
             await _print_last_lines(stub, service.failing_task, service.name)

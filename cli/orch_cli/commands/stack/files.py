@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_cli.errors import CliError, UsageError
-from orch_compose.loader import Options, SourceFile, read_from_disk
+from orch_compose.loader import LoadOptions, SourceFile, read_from_disk
 from orch_compose.syntax.encoding import decode
 from orch_proto import defaults
 
@@ -59,7 +59,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], Options]:
+def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOptions]:
     """Reads the files that the command line names.
 
     Raises:
@@ -84,7 +84,7 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], Options
             )
     files = [_read(path) for path in paths]
     first = next((path for path in paths if path != "-"), "")
-    options = Options(
+    options = LoadOptions(
         folder=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),
         environment=dict(os.environ),
         stack=stack,

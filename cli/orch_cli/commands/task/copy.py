@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _FRAME_BYTES = 128 * 1024
 
 
-class Place(NamedTuple):
+class CopyLocation(NamedTuple):
     """One end of a copy; an empty target is this machine."""
 
     target: str
@@ -34,12 +34,12 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("destination", metavar="DESTINATION", help="TASK:PATH, a local path, or - for a tar")
 
 
-def parse_place(text: str) -> Place:
+def parse_place(text: str) -> CopyLocation:
     """``web.1:/etc/hosts``, a local path, or ``-``; a local name with a colon begins with ``./``, as docker has it."""
     target, colon, path = text.partition(":")
     if not colon or not target or target.startswith((".", "/")) or "/" in target:
-        return Place("", text)
-    return Place(target, path)
+        return CopyLocation("", text)
+    return CopyLocation(target, path)
 
 
 async def _run(arguments: argparse.Namespace) -> int:
@@ -66,7 +66,9 @@ async def _run(arguments: argparse.Namespace) -> int:
 # ---- out -------------------------------------------------------------------------------------------------------------
 
 
-async def _copy_out(stub: ControlAsyncStub, source: Place, destination: str, arguments: argparse.Namespace) -> int:
+async def _copy_out(
+    stub: ControlAsyncStub, source: CopyLocation, destination: str, arguments: argparse.Namespace
+) -> int:
     from orch_cli.containers.archive import Unpacker, UnsafeArchiveError
     from orch_cli.containers.stream import task_stream
     from orch_model.copy_names import base_name
@@ -157,7 +159,9 @@ def _write_all(descriptor: int, data: bytes) -> None:
 # ---- in --------------------------------------------------------------------------------------------------------------
 
 
-async def _copy_in(stub: ControlAsyncStub, source: str, destination: Place, arguments: argparse.Namespace) -> int:
+async def _copy_in(
+    stub: ControlAsyncStub, source: str, destination: CopyLocation, arguments: argparse.Namespace
+) -> int:
     from orch_cli.containers.archive import is_folder, source_name
     from orch_cli.containers.stream import task_stream
     from orch_proto.control_pb2 import ExecStart

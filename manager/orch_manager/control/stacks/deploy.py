@@ -31,7 +31,7 @@ from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.labels import SUPERSEDED_LABEL
 from orch_manager.registry_logins import refuse_login
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.modes import is_job
 from orch_model.support.batching import by_size
 from orch_proto import defaults
@@ -80,7 +80,7 @@ class Deployer:
     """
 
     def __init__(
-        self, reader: Reader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
+        self, reader: StoreReader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
     ) -> None:
         self._reader = reader
         self._ports = PortCheck(reader)
@@ -99,8 +99,8 @@ class Deployer:
         self._secrets: dict[str, str] = {}
         self._configs: dict[str, str] = {}
         self._resumed: list[Service] = []
+        #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
-        """Names of the services that get new tasks."""
         self._stack = self._present_stack()
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0)
 

@@ -12,11 +12,11 @@ from orch_manager import task_states as states
 from orch_manager.cluster_policy import cluster_rules
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation, Slots
-from orch_manager.control_loops.scheduler.filters import Demand, explain, refusal
+from orch_manager.control_loops.scheduler.filters import Requirements, explain, refusal
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.store.schema import StoreObject, copy_of
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.job_runs import current_run
 from orch_model.modes import Slot, is_job, slot_of
 from orch_model.network import features
@@ -24,7 +24,7 @@ from orch_proto.control_pb2 import PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 
 
-def situation_of(reader: Reader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> Situation:
+def situation_of(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> Situation:
     """Returns what the orchestrator will see of a service once its dependencies are ready."""
     ready = copy_of(service)
     ready.waits_for = ""
@@ -75,7 +75,7 @@ class _Rollout:
         task.endpoint.ports.extend(service.spec.endpoint.ports)
         for attachment in task.spec.networks:
             if network := self._networks.get(attachment.target):
-                task.networks.add(network_id=network.id, needs=features.needs_of(network.spec))
+                task.networks.add(network_id=network.id, needs=features.required_features(network.spec))
         return task
 
     def _stop_old(self, slot: Slot) -> None:
@@ -108,7 +108,7 @@ class _Rollout:
         """Returns the plan of the service. Slots behind a stalled batch count as unplaced."""
         self._plan.unplaced = len(self._pending) + len(self._queue)
         if self._slots.nodes == []:
-            demand = Demand.of(self._new_task(1))
+            demand = Requirements.of(self._new_task(1))
             self._plan.explanation = explain(Counter(refusal(demand, info)[1] for info in self._nodes.infos.values()))
         self._plan.blocked_by_start_first = any(map(self._fits_without_old, self._pending))
         return self._plan
@@ -117,7 +117,7 @@ class _Rollout:
         for old in self._old.get(slot, ()):
             if info := self._nodes.infos.get(old.node_id):
                 self._nodes.drop_task(old.id)
-                _, reason = refusal(Demand.of(self._pending[slot]), info)
+                _, reason = refusal(Requirements.of(self._pending[slot]), info)
                 self._nodes.put_task(old, self._situation.now_ms)
                 if not reason:
                     return True
@@ -155,7 +155,9 @@ class DryRun:
         now_ms: Unix time.
     """
 
-    def __init__(self, reader: Reader, written: Sequence[StoreObject], service_ids: Sequence[str], now_ms: int) -> None:
+    def __init__(
+        self, reader: StoreReader, written: Sequence[StoreObject], service_ids: Sequence[str], now_ms: int
+    ) -> None:
         self._now_ms = now_ms
         self._nodes = nodes = NodeSet(cluster_rules(reader))
         nodes_by_id = {node.id: node for node in reader.all(Node)}

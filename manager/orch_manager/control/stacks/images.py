@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from orch_manager.dispatcher.calls import NodeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_model.image_mounts import image_mounts
 from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
@@ -72,7 +72,7 @@ class ImageFacts:
 
 
 async def look_up(
-    calls: NodeCalls,
+    calls: NodeCallClient,
     policies: Mapping[str, str],
     *,
     what: str,
@@ -176,7 +176,7 @@ def _pin(reference: str, image: ImageSummary) -> str:
     return next((name for name in image.references if name.startswith(f"{repository}@")), image.id)
 
 
-async def _ask_registry(calls: NodeCalls, reference: str, what: str, login: RegistryLogin | None) -> str:
+async def _ask_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
     """What the registry of a reference has now. A login is shown to managers' own nodes only, which have it anyway.
 
     Raises:
@@ -204,7 +204,7 @@ def _todo(reference: str) -> str:
     return f"correct the name, build it with orch image build -t {reference} FOLDER, or bring it with orch image load"
 
 
-async def _wait_for_nodes(calls: NodeCalls, what: str) -> None:
+async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
     deadline_s = asyncio.get_running_loop().time() + _ATTACH_WAIT_S
     while not calls.ready_nodes():
         if asyncio.get_running_loop().time() >= deadline_s:
@@ -214,7 +214,7 @@ async def _wait_for_nodes(calls: NodeCalls, what: str) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-async def _find(calls: NodeCalls, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
+async def _find(calls: NodeCallClient, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
     """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
     answers = await calls.ask_all(calls.ready_nodes(), call)

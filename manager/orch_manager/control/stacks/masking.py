@@ -6,20 +6,20 @@ from typing import Any
 
 from orch_manager.control.volume_options import hide_passwords
 from orch_manager.queries import label_of, public
-from orch_manager.store.tables import Reader
-from orch_manager.store.transaction import Overlay
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Secret, Service, Stack, Task, Volume
 
 
-def masked(reader: Reader, request: ApplyStackRequest) -> tuple[Reader, ApplyStackRequest]:
+def masked(reader: StoreReader, request: ApplyStackRequest) -> tuple[StoreReader, ApplyStackRequest]:
     """Returns the state and the request without the secret data and volume passwords that a plan would compare."""
     items: list[Any] = [*reader.all(Volume)]  # any mount can inherit their options
     for stack in reader.find(Stack, name=request.spec.name):
         items += reader.find(Secret, stack_id=stack.id)
         items += reader.find(Service, stack_id=stack.id)
         items += reader.find(Task, stack_id=stack.id)
-    state = Overlay(reader)
+    state = PendingState(reader)
     for item in items:
         state.set(type(item), item.id, getattr(public(item), label_of(type(item))))
     wanted = ApplyStackRequest()

@@ -7,8 +7,8 @@ from functools import cached_property
 
 from orch_manager.control.network_drivers import refuse_data_path_port
 from orch_manager.control_loops.allocator.ports import protocol_name
-from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.store.tables import Reader
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import ClusterPorts
 from orch_proto.control_pb2 import NodeAnswer
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
@@ -21,7 +21,7 @@ from orch_rpc.errors import FailedPrecondition
 class PortCheck:
     """Checks any number of services against the published ports of the cluster, which it indexes once."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
 
     @cached_property
@@ -48,12 +48,12 @@ class PortCheck:
                 raise FailedPrecondition(what, f"service {spec.annotations.name}: {why}{more}", todo)
 
 
-def check_ports(reader: Reader, spec: ServiceSpec, service_id: str, what: str) -> None:
+def check_ports(reader: StoreReader, spec: ServiceSpec, service_id: str, what: str) -> None:
     """Runs `PortCheck.check` for a single service."""
     PortCheck(reader).check(spec, service_id, what)
 
 
-def new_ports(reader: Reader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
+def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
     """The ports that services would publish and do not publish yet, each with its service's name."""
     present = {
         (service.spec.annotations.name, port.SerializeToString())
@@ -68,7 +68,7 @@ def new_ports(reader: Reader, specs: Iterable[ServiceSpec]) -> list[tuple[str, P
     ]
 
 
-async def refuse_taken(calls: NodeCalls, wanted: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
+async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
     """Asks all ready nodes whether ports are free there. One that does not answer says nothing against them.
 
     Args:

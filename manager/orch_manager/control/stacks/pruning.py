@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from orch_manager.labels import PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_manager.references import referenced_ids
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 
 
@@ -16,7 +16,7 @@ def superseded_name(name: str, object_id: str) -> str:
     return f"{name[:54]}.{object_id[:8]}"
 
 
-def marked_networks(reader: Reader, stack_id: str, declared: Collection[str]) -> Iterator[Network]:
+def marked_networks(reader: StoreReader, stack_id: str, declared: Collection[str]) -> Iterator[Network]:
     """Yields marked copies of the stack's networks whose names are not ``declared``."""
     for network in reader.find(Network, stack_id=stack_id):
         if network.spec.annotations.name not in declared and not network.pending_delete:
@@ -41,7 +41,7 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
         yield marked
 
 
-def outside_users(reader: Reader, stack_id: str) -> dict[str, str]:
+def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
     """Returns the name of a service outside the stack for each object id that such a service uses."""
     return {
         object_id: service.spec.annotations.name

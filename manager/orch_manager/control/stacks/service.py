@@ -14,11 +14,11 @@ from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up, pins_of
 from orch_manager.control.stacks.masking import masked
 from orch_manager.control.stacks.ports import new_ports, refuse_taken
-from orch_manager.dispatcher.calls import NodeCalls
-from orch_manager.errors import told_as
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import translate_errors
 from orch_manager.registry_logins import login_for
 from orch_manager.store.store import Store
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.image_mounts import all_images
 from orch_model.support import logs
@@ -50,7 +50,7 @@ class Stacks:
         ids: for new objects.
     """
 
-    def __init__(self, store: Store, calls: NodeCalls, *, clock: Clock, ids: IdSource) -> None:
+    def __init__(self, store: Store, calls: NodeCallClient, *, clock: Clock, ids: IdSource) -> None:
         self._store = store
         self._calls = calls
         self._clock = clock
@@ -75,7 +75,7 @@ class Stacks:
                 transaction.create(item)
             return deployment
 
-        with told_as(what):
+        with translate_errors(what):
             deployment = await self._store.update(rechecked(request, write), reason=f"deploy {request.spec.name}")
         if deployment.changed:
             _log.info("stack deployed", stack=request.spec.name, version=deployment.version, author=request.author)
@@ -99,7 +99,7 @@ class Stacks:
         """
         what = f"cannot plan stack {request.spec.name}"
         facts = await self._prepare(request, what, unbuilt=request.images_to_build, read_only=read_only)
-        with told_as(what):
+        with translate_errors(what):
             await self._store.read_barrier()
         state, request = masked(self._store, request) if read_only else (self._store, request)
         deployment = self._work_out(state, request, facts)
@@ -145,7 +145,7 @@ class Stacks:
                 transaction.update(stack)
             return answer
 
-        with told_as(what):
+        with translate_errors(what):
             answer = await self._store.update(write, reason=f"remove stack {request.name}")
         _log.info("stack is being removed", stack=request.name)
         return answer
@@ -202,14 +202,14 @@ class Stacks:
                     running[each.image] = pins[each.image]
         return running
 
-    def _work_out(self, reader: Reader, request: ApplyStackRequest, facts: ImageFacts) -> Deployment:
+    def _work_out(self, reader: StoreReader, request: ApplyStackRequest, facts: ImageFacts) -> Deployment:
         now_ms = self._clock.unix_ms()
         deployment = Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).work_out()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
         return deployment
 
-    async def _dry_run(self, reader: Reader, deployment: Deployment) -> list[PlacementPlan]:
+    async def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:
         services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
         run = DryRun(reader, [*deployment.creates, *deployment.updates], services, self._clock.unix_ms())
         for _ in run.steps():

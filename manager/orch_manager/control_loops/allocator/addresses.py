@@ -11,8 +11,8 @@ from orch_proto.types_pb2 import IpamPool
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
+#: What a user's own subnet may have, by version: room for some tasks beside the network's own addresses.
 _PREFIX_LENGTHS = {4: (8, 29), 6: (16, 125)}
-"""What a user's own subnet may have, by version: room for some tasks beside the network's own addresses."""
 
 
 LOOK_AT_NETWORKS = "look at the networks: orch network ls"

@@ -23,7 +23,7 @@ from orch_manager.control_loops.allocator.planning import (
 )
 from orch_manager.control_loops.allocator.ports import PortBook
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_model.network import features
 from orch_model.network.routes import Subnet
@@ -53,7 +53,7 @@ class Allocator:
 
     # ---- the loop's shape --------------------------------------------------------------------------
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Rebuilds the books from what the store says was given out."""
         self.__init__()  # type: ignore[misc]  # starting over is what reset means
         for cluster in reader.all(Cluster):
@@ -333,7 +333,7 @@ class Allocator:
             attachment = NetworkAttachment(network_id=network.id, interface_name=wish.interface_name)
             attachment.aliases.extend(wish.aliases)
             attachment.driver_options.update(wish.driver_options)
-            attachment.needs.extend(features.needs_of(network.spec))
+            attachment.needs.extend(features.required_features(network.spec))
             book = self._books.get(network.id)
             if book is None:
                 return _no_subnet(network.spec.annotations.name)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from orch_manager.control_loops.allocator.addresses import Address, NoAddress, check_subnet, choose_subnet
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks
 from orch_model.network import features
 from orch_model.network.published_ports import names_interface
@@ -25,11 +25,11 @@ from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
 
 IPV4: Final = 4
 IPV6: Final = 6
+#: What nodes do not take by one address family for a network of the other; connections of TCP they do.
 _NOT_PASSED_ON: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCOL_SCTP)
-"""What nodes do not take by one address family for a network of the other; connections of TCP they do."""
 
 
-def host_addresses(reader: Reader) -> list[str]:
+def host_addresses(reader: StoreReader) -> list[str]:
     """Addresses of the nodes: a subnet over them would cut the nodes off."""
     found = set()
     for node in reader.all(Node):
@@ -52,7 +52,7 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
     )
 
 
-def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
+def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
     """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
 
     If routes cover all pools, the routes of workers are ignored; of the default pools, only in the last one. Otherwise
@@ -85,7 +85,7 @@ def automatic_subnet(reader: Reader, version: int, used: Sequence[Subnet], prefe
     )
 
 
-def cluster_range_check(reader: Reader) -> Callable[[Subnet], bool]:
+def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
     """Returns a test for whether a subnet lies in one of the cluster's address pools and overlaps no node's route."""
     cluster, routes = next(iter(reader.all(Cluster)), Cluster()), nodes_by_route(reader.all(Node))
     pools = [ipaddress.ip_network(text) for version in (IPV4, IPV6) for text in pools_of(cluster, version)[0]]
@@ -97,13 +97,13 @@ def cluster_range_check(reader: Reader) -> Callable[[Subnet], bool]:
     return check
 
 
-def taken_subnets(reader: Reader) -> list[Subnet]:
+def taken_subnets(reader: StoreReader) -> list[Subnet]:
     """Returns the subnets that networks have, or have asked for and not yet received."""
     pools = (pool for network in reader.all(Network) for pool in network.ipam.pools or network.spec.ipam.pools)
     return [ipaddress.ip_network(pool.subnet, strict=False) for pool in pools if pool.subnet]
 
 
-def additional_pool(reader: Reader, network: Network) -> IpamPool | None:
+def additional_pool(reader: StoreReader, network: Network) -> IpamPool | None:
     """Returns another IPv4 subnet for a full network, if possible twice as large as its largest one.
 
     The pool has no gateway, because the network keeps its first one. The result is None if the user chose the
@@ -143,7 +143,7 @@ class SubnetPlan:
         reader: the store.
     """
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
         self._used: list[tuple[str, Subnet]] = []
         for network in reader.all(Network):
@@ -178,13 +178,13 @@ class SubnetPlan:
         return automatic_subnet(self._reader, version, [subnet for _, subnet in self._used])
 
 
-def check_holders(reader: Reader, networks: Sequence[NetworkSpec], what: str) -> None:
+def check_holders(reader: StoreReader, networks: Sequence[NetworkSpec], what: str) -> None:
     """Refuses networks that no single node can hold.
 
     Raises:
         NoAddress: with the reason of each kind of node.
     """
-    needs = tuple(dict.fromkeys(need for network in networks for need in features.needs_of(network)))
+    needs = tuple(dict.fromkeys(need for network in networks for need in features.required_features(network)))
     nodes = reader.all(Node)
     if not needs or not nodes:
         return
@@ -198,7 +198,7 @@ def check_holders(reader: Reader, networks: Sequence[NetworkSpec], what: str) ->
 
 
 def check_attachments(
-    reader: Reader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
+    reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
 ) -> None:
     """Checks all that a service asks of its networks. For arguments see `check_fixed_addresses`.
 
@@ -220,13 +220,13 @@ def check_attachments(
         _check_published(spec.endpoint.ports, outward)
 
 
-def _network(reader: Reader, network_id: str, planned: Mapping[str, NetworkSpec]) -> NetworkSpec:
+def _network(reader: StoreReader, network_id: str, planned: Mapping[str, NetworkSpec]) -> NetworkSpec:
     stored = reader.get(Network, network_id)
     return planned.get(network_id) or (stored.spec if stored is not None else NetworkSpec())
 
 
 def check_fixed_addresses(
-    reader: Reader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
+    reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
 ) -> None:
     """Checks the fixed addresses of a service: one task each, inside the subnet, and nobody else's.
 
@@ -282,7 +282,7 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
         raise NoAddress(f"address {address} is the network's own on {name}: it is its gateway, first or last one")
 
 
-def _check_free(reader: Reader, address: str, network_id: str, service_id: str) -> None:
+def _check_free(reader: StoreReader, address: str, network_id: str, service_id: str) -> None:
     for other in reader.all(Service):
         if other.id == service_id:
             continue

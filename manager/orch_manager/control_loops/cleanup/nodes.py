@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from orch_manager import task_states as states
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, Task
@@ -18,7 +18,7 @@ class NodeKeeper:
         self._due_ms: dict[str, int] = {}
         self._lost: set[str] = set()
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Learns which nodes are down, and whose nodes are gone."""
         self._due_ms.clear()
         self._lost.clear()

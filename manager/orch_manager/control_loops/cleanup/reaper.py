@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from orch_manager import task_states as states
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_model.modes import Slot, slot_of
 from orch_proto import defaults
@@ -22,7 +22,7 @@ class TaskReaper:
         self._slots: dict[tuple[str, int], None] = {}
         self._removing: set[str] = set()
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Looks at every task."""
         self.__init__()  # type: ignore[misc]  # starting over is what reset means
         for task in reader.all(Task):

@@ -10,12 +10,12 @@ from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.labels import PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_manager.references import referenced_ids
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 
 
-class Removal:
+class RemovalLoop:
     """A `ControlLoop`."""
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Removal:
         #: True while a network that is to go waits for the last task in it.
         self._emptying = False
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """There may be something half removed."""
         self._dirty = True
         self._superseded = True

@@ -16,7 +16,7 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_model.support import logs
 from orch_proto import defaults
@@ -58,7 +58,7 @@ class TimestampKeeper:
         self._done = 0
         self._correct: Callable[[int], int] = int
 
-    def reset(self, reader: Reader) -> None:  # noqa: ARG002 - every loop has the same methods
+    def reset(self, reader: StoreReader) -> None:  # noqa: ARG002 - every loop has the same methods
         """Repeats the current correction, whose last writes may be lost, and looks for timestamps in the future."""
         self._done = 0
         self._check_future = True

@@ -10,7 +10,7 @@ from orch_manager import task_states as states
 from orch_manager.control_loops.scheduler.volumes import local_volumes
 from orch_manager.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_model.support import logs
 from orch_proto import defaults
@@ -36,7 +36,7 @@ class VolumeClaimRecorder:
         #: By node id: the version that was indexed, its claims, and its released volumes.
         self._indexed: dict[str, tuple[Node, set[_Key], set[str]]] = {}
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Looks at all tasks, including those started by a version that recorded no claims."""
         self._pending.clear()
         self._jobs.clear()

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 
 from orch_manager import task_states as states
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, TAKEN_BACK
-from orch_model.modes import Slot, is_global, slot_of, wanted_tasks
+from orch_model.modes import Slot, desired_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
 
+#: A service by its name, with all of its tasks; None if there is none.
 Find = Callable[[str], tuple[Service, Iterable[Task]] | None]
-"""A service by its name, with all of its tasks; None if there is none."""
 
 _IN_WORDS = {
     DependencyCondition.DEPENDENCY_CONDITION_HEALTHY: "to be healthy",
@@ -35,7 +35,7 @@ def awaited(service: Service, find: Find) -> str:
                 continue
             return f"waits for {dependency.service}, whose update went wrong"
         tasks = [task for task in _of_this_run(*found) if _is_of(task, other)]
-        wanted = wanted_tasks(other)
+        wanted = desired_tasks(other)
         ready = {slot_of(task) for task in tasks if _was_far_enough(task, condition)}
         is_there = not wanted or any(_is_far_enough(task, condition) for task in tasks)
         if wanted is not None and len(ready) >= wanted and is_there and not other.waits_for:

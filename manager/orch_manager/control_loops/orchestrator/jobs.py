@@ -17,7 +17,7 @@ from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
 from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation, Slots
 from orch_manager.store.schema import copy_of
-from orch_model.job_runs import JobSlot, SlotState, current_run, is_active, retry_verdict
+from orch_model.job_runs import JobSlot, SlotState, current_run, is_active, retry_decision
 from orch_model.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -106,7 +106,7 @@ def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Creat
         return Create(slot, "created", desired)
     if not states.failed(previous.task):
         return Create(slot, "replaces an interrupted task", desired)
-    verdict = retry_verdict(previous.task, previous.attempts)
+    verdict = retry_decision(previous.task, previous.attempts)
     if not verdict.delay_ms:
         return Create(slot, f"retries: {verdict.reason}", desired, restart_count=verdict.count)
     reason = f"retries in {verdict.delay_ms / 1000:g} s: {verdict.reason}"

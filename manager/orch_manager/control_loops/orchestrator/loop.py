@@ -16,7 +16,7 @@ from orch_manager.control_loops.orchestrator.slots import (
 )
 from orch_manager.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_model.modes import is_global, is_job, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -57,10 +57,10 @@ class Orchestrator:
         self._on_failure = on_failure
         self._dirty: dict[str, None] = {}
         self._wake_ms: dict[str, int] = {}
+        #: Services that wait for others.
         self._waiting: set[str] = set()
-        """Services that wait for others."""
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Every service may need something."""
         self._wake_ms.clear()
         services = reader.all(Service)

@@ -20,7 +20,7 @@ from functools import cached_property
 
 from orch_manager import task_states as states
 from orch_manager.control_loops.scheduler.constraints import first_broken
-from orch_manager.control_loops.scheduler.filters import Demand, meets_placement
+from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
 from orch_model import restart
 from orch_model.modes import Slot, concurrent_tasks, is_global, slot_of
@@ -131,7 +131,7 @@ class Slots:
         changed = [task for task in live if task.spec.placement != placement]
         if not changed:
             return set()
-        demand = Demand.of(Task(spec=self.spec.task))
+        demand = Requirements.of(Task(spec=self.spec.task))
         staying = Counter(task.node_id for task in live if task.spec.placement == placement)
         moving = set()
         for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
@@ -172,7 +172,7 @@ class Slots:
             return True
         # It may have ended while its node was away, and nobody has asked the policy yet.
         policy = self.situation.service.spec.task.restart
-        return not restart.judge(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart
+        return not restart.decide_restart(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart
 
 
 def version_in_force(service: Service) -> tuple[ServiceSpec, int]:
@@ -302,7 +302,7 @@ def _is_early(task: Task, now_ms: int) -> bool:
 def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
     situation = slots.situation
     policy = situation.service.spec.task.restart
-    verdict = restart.judge(task, slots.all[slot], policy, situation.now_ms)
+    verdict = restart.decide_restart(task, slots.all[slot], policy, situation.now_ms)
     if not verdict.restart:
         return None, f"not restarted: {verdict.reason}"
     if why:

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final
 
 from orch_manager import task_states as states
-from orch_manager.control_loops.scheduler.filters import FILTERS, Demand, may_fit_after_stops, refusal
+from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, may_fit_after_stops, refusal
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Claim, local_volumes
 from orch_proto.objects_pb2 import Task
@@ -33,7 +33,7 @@ class Affinities:
 
     def __init__(self, tasks: Sequence[Task], nodes: NodeSet) -> None:
         example, volumes = tasks[0], local_volumes(tasks[0])
-        self._demand = Demand.of(example)
+        self._demand = Requirements.of(example)
         self._nodes = nodes
         self._own: dict[int, list[Claim]] = {}
         self._shared: dict[tuple[str, str], Claim] = {}

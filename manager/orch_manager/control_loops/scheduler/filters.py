@@ -20,7 +20,7 @@ from orch_proto.objects_pb2 import Node, Task
 
 
 @dataclass(frozen=True, slots=True)
-class Demand:
+class Requirements:
     """What the tasks of a group ask of a node, worked out once."""
 
     service_id: str
@@ -42,10 +42,10 @@ class Demand:
     protocol: tuple[int, str] = (0, "")
 
     @staticmethod
-    def of(task: Task) -> Demand:
+    def of(task: Task) -> Requirements:
         """The demand of a task; identical for all tasks of a service version."""
         placement, reserved = task.spec.placement, task.spec.resources.reservations
-        return Demand(
+        return Requirements(
             service_id=task.service_id,
             spec_version=task.spec_version,
             nano_cpus=reserved.nano_cpus,
@@ -66,11 +66,11 @@ class Demand:
         )
 
 
-def _ready(_demand: Demand, info: NodeInfo) -> str:
+def _ready(_demand: Requirements, info: NodeInfo) -> str:
     return states.node_takes_tasks(info.node)
 
 
-def _resources(demand: Demand, info: NodeInfo) -> str:
+def _resources(demand: Requirements, info: NodeInfo) -> str:
     if demand.memory_bytes > info.memory_free_bytes:
         return "insufficient memory"
     if demand.nano_cpus > info.cpu_free:
@@ -83,16 +83,16 @@ def _resources(demand: Demand, info: NodeInfo) -> str:
     return ""
 
 
-def _plugin(demand: Demand, _info: NodeInfo) -> str:
+def _plugin(demand: Requirements, _info: NodeInfo) -> str:
     return f"missing volume plugin {demand.volume_plugin}" if demand.volume_plugin else ""
 
 
-def _constraints(demand: Demand, info: NodeInfo) -> str:
+def _constraints(demand: Requirements, info: NodeInfo) -> str:
     broken = first_broken(demand.constraints, info.node)
     return f"constraint {broken} not met" if broken else ""
 
 
-def _platform(demand: Demand, info: NodeInfo) -> str:
+def _platform(demand: Requirements, info: NodeInfo) -> str:
     if not demand.platforms and not demand.image_architecture:
         return ""
     mine = info.node.description.platform
@@ -107,36 +107,36 @@ def _platform(demand: Demand, info: NodeInfo) -> str:
     return "unsupported platform"
 
 
-def _version(demand: Demand, info: NodeInfo) -> str:
+def _version(demand: Requirements, info: NodeInfo) -> str:
     version, feature = demand.protocol
     is_too_old = version and is_older_than(info.node.description.engine, version)
     return f"orch needs an upgrade for {feature}" if is_too_old else ""
 
 
-def _policy(demand: Demand, info: NodeInfo) -> str:
+def _policy(demand: Requirements, info: NodeInfo) -> str:
     refused = info.policy.first_refused(demand.privileges) if demand.privileges else ""
     return f"{refused} not allowed" if refused else ""
 
 
-def _networks(demand: Demand, info: NodeInfo) -> str:
+def _networks(demand: Requirements, info: NodeInfo) -> str:
     return features.first_missing(demand.networks, info.node.description.features) if demand.networks else ""
 
 
-def _host_ports(demand: Demand, info: NodeInfo) -> str:
+def _host_ports(demand: Requirements, info: NodeInfo) -> str:
     for port in demand.ports:
         if any(info.ports.clashes(port)):
             return f"host port {port[2]} in use"
     return ""
 
 
-def _max_replicas(demand: Demand, info: NodeInfo) -> str:
+def _max_replicas(demand: Requirements, info: NodeInfo) -> str:
     limit = demand.max_replicas_per_node
     if limit and info.by_service.get(demand.service_id, 0) >= limit:
         return "max replicas per node reached"
     return ""
 
 
-Filter = Callable[[Demand, NodeInfo], str]
+Filter = Callable[[Requirements, NodeInfo], str]
 #: Name (a metric's label) and function, in the order in which they are asked.
 FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("ready", _ready),
@@ -156,7 +156,7 @@ _CHANGED_BY_PLACING: Final = tuple(
 )
 
 
-def refusal(demand: Demand, info: NodeInfo) -> tuple[str, str]:
+def refusal(demand: Requirements, info: NodeInfo) -> tuple[str, str]:
     """The first filter that refuses the node, and why; two empty strings when it may take the task."""
     for name, check in FILTERS:
         reason = check(demand, info)
@@ -165,13 +165,13 @@ def refusal(demand: Demand, info: NodeInfo) -> tuple[str, str]:
     return "", ""
 
 
-def may_fit_after_stops(demand: Demand, info: NodeInfo) -> bool:
+def may_fit_after_stops(demand: Requirements, info: NodeInfo) -> bool:
     """Whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
     lasting = (check for _, check in FILTERS if check not in (_resources, _host_ports))
     return info.has_stopping_tasks and not any(check(demand, info) for check in lasting)
 
 
-def may_fit_after_recovery(demand: Demand, info: NodeInfo) -> bool:
+def may_fit_after_recovery(demand: Requirements, info: NodeInfo) -> bool:
     """Whether only the problems that a node reports keep the task away. They may pass by themselves."""
     problems = info.node.description.problems
     if not problems or _ready(demand, info) != ", ".join(problems):
@@ -179,13 +179,13 @@ def may_fit_after_recovery(demand: Demand, info: NodeInfo) -> bool:
     return not any(check(demand, info) for _, check in FILTERS if check is not _ready)
 
 
-def meets_placement(demand: Demand, node: Node) -> bool:
+def meets_placement(demand: Requirements, node: Node) -> bool:
     """Whether a node meets the constraints and platforms of a demand, whatever runs on it."""
     info = NodeInfo(node)
     return not (_constraints(demand, info) or _platform(demand, info))
 
 
-def refusal_after_placing(demand: Demand, info: NodeInfo) -> str:
+def refusal_after_placing(demand: Requirements, info: NodeInfo) -> str:
     """Why a node that passed all filters before takes no further task of the group; empty when it does."""
     for check in _CHANGED_BY_PLACING:
         reason = check(demand, info)

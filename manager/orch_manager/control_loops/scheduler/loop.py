@@ -13,7 +13,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.control_loops.scheduler.quotas import within_quotas
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Task
@@ -37,7 +37,7 @@ class Scheduler:
         self._unplaced: dict[str, None] = {}
         self._now_ms = 0
 
-    def reset(self, reader: Reader) -> None:
+    def reset(self, reader: StoreReader) -> None:
         """Counts anew what is on each node."""
         self._nodes = NodeSet(cluster_rules(reader))
         self._pending.clear()

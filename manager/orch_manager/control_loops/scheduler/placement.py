@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.constraints import preference_value
 from orch_manager.control_loops.scheduler.filters import (
-    Demand,
+    Requirements,
     explain,
     may_fit_after_recovery,
     may_fit_after_stops,
@@ -42,7 +42,7 @@ class Placement:
 
 
 @dataclass(slots=True)
-class Outcome:
+class PlacementResult:
     """All placements of a round, and how many nodes each filter refused."""
 
     placements: list[Placement] = field(default_factory=list)
@@ -52,7 +52,7 @@ class Outcome:
 _Rank = tuple[bool, int, int, str]
 
 
-def _rank(demand: Demand, info: NodeInfo, now_ms: int) -> _Rank:
+def _rank(demand: Requirements, info: NodeInfo, now_ms: int) -> _Rank:
     faulty = info.is_faulty(demand.service_id, demand.spec_version, now_ms)
     return faulty, info.by_service.get(demand.service_id, 0), info.total, info.node.id
 
@@ -70,7 +70,7 @@ class _Branch:
         return not self.heap and all(branch.empty() for branch in self.branches.values())
 
 
-def _grow(demand: Demand, infos: Iterable[NodeInfo], now_ms: int) -> _Branch:
+def _grow(demand: Requirements, infos: Iterable[NodeInfo], now_ms: int) -> _Branch:
     root = _Branch()
     for info in infos:
         rank = _rank(demand, info, now_ms)
@@ -112,9 +112,9 @@ def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
 
 
 def _place_group(
-    group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome, only: Sequence[str] = ()
+    group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult, only: Sequence[str] = ()
 ) -> None:
-    demand = Demand.of(group[0])
+    demand = Requirements.of(group[0])
     reasons: Counter[str] = Counter()
     fitting = []
     awaits_stop = False
@@ -157,7 +157,7 @@ def _place_group(
         outcome.placements.append(Placement(task, rank[3], reason, placed.assigned_resources))
 
 
-def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> Sequence[Task]:
+def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult) -> Sequence[Task]:
     """Places tasks that have the same volumes. Returns those that may run anywhere."""
     affinities = Affinities(tasks, nodes)
     queue = deque(sorted(tasks, key=affinities.has_claim, reverse=True))
@@ -169,14 +169,14 @@ def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome
             outcome.filtered["volume"] += len(affinity.node_ids)
             outcome.placements += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
             continue
-        attempt = Outcome(filtered=outcome.filtered)
+        attempt = PlacementResult(filtered=outcome.filtered)
         _place_group(batch, nodes, now_ms, attempt, affinity.node_ids)  # places at least one
         outcome.placements += [each for each in attempt.placements if each.node_id]
         queue.extend(each.task for each in attempt.placements if not each.node_id)
     return queue
 
 
-def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: Outcome) -> None:
+def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult) -> None:
     """Places tasks on the nodes that hold their data, then spreads those that have no data yet."""
     by_volumes: dict[tuple[str, ...], list[Task]] = {}
     for task in group:
@@ -188,7 +188,7 @@ def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outc
         _place_group(unrestricted, nodes, now_ms, outcome)
 
 
-def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> Outcome:
+def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult:
     """Chooses a node for each task.
 
     Args:
@@ -201,7 +201,7 @@ def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> Outcome:
         # Two tasks of one version differ in placement when a constraint was tightened without a restart.
         key = (task.service_id, task.spec_version, task.spec.placement.SerializeToString(), task.node_id)
         groups.setdefault(key, []).append(task)
-    outcome = Outcome()
+    outcome = PlacementResult()
     # Tasks with volumes have the least choice, so they go first. Those with constraints decide where a new shared
     # volume is created.
     stateful = [key for key, group in groups.items() if stays_with_volumes(group[0].spec)]

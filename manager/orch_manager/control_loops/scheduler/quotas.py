@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from orch_manager import task_states as states
 from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
-from orch_manager.store.tables import Reader
+from orch_manager.store.tables import StoreReader
 from orch_model.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import Quota
@@ -53,7 +53,7 @@ def _slot_usage(memory_bytes: list[int]) -> Usage:
     return Usage(len(charged), sum(charged))
 
 
-def within_quotas(reader: Reader, pending: Sequence[Task]) -> tuple[Sequence[Task], list[Placement]]:
+def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequence[Task], list[Placement]]:
     """Returns the pending tasks that may be placed, and why each of the others must wait."""
     if not (quotas := all_quotas(reader)):
         return pending, []

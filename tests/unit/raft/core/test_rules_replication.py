@@ -6,7 +6,7 @@ from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.engine import Role
 from orch_raft.errors import SafetyBroken
-from orch_raft.log.records import Batch, EntryKind, HardState, decode_batch, encode_batch
+from orch_raft.log.records import EntryKind, HardState, WriteBatch, decode_batch, encode_batch
 from unit.raft.core.lab import Bench, Lab, acknowledge, command, elect, lone
 
 
@@ -352,8 +352,8 @@ def test_a_late_refusal_changes_nothing() -> None:
 
 def test_the_hard_state_stands_before_the_entries() -> None:
     """A batch that is cut short never holds an entry of a term that the hard state does not know."""
-    whole = encode_batch(Batch(HardState(3, 1, 1), (command(2, 3, b"data"),)))
-    alone = encode_batch(Batch(HardState(3, 1, 1), ()))
+    whole = encode_batch(WriteBatch(HardState(3, 1, 1), (command(2, 3, b"data"),)))
+    alone = encode_batch(WriteBatch(HardState(3, 1, 1), ()))
     assert whole.startswith(alone)
     assert decode_batch(alone).hard_state == HardState(3, 1, 1)
 
