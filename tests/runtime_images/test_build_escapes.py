@@ -5,11 +5,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-
-from building import FolderBuilder
 from orch_agent.build.errors import BuildError
 from orch_agent.images.merged import MergedTree
 from orch_agent.images.store import ImageStore
+
+from building import FolderBuilder
 
 Context = Callable[..., Path]
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from orch_proto.registries import is_cluster_login
+
 from orch_images.registry.credentials import Credentials, Login
 from orch_model.registries import registry_of
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
-from orch_proto.registries import is_cluster_login
 
 
 def login_of(image: str, stack_id: str, secrets: Iterable[objects.Secret]) -> calls.RegistryLogin | None:

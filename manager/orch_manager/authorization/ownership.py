@@ -15,14 +15,8 @@ from orch_model.registries import is_cluster_login
 from orch_model.volume_drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import Cluster
-from orch_proto.objects_pb2 import Node
-from orch_proto.objects_pb2 import Secret
-from orch_proto.objects_pb2 import Stack
-from orch_proto.objects_pb2 import Task
-from orch_proto.objects_pb2 import Volume
-from orch_proto.stack_prefix import covered_stacks
-from orch_proto.stack_prefix import prefix_covers
+from orch_proto.objects_pb2 import Cluster, Node, Secret, Stack, Task, Volume
+from orch_proto.stack_prefix import covered_stacks, prefix_covers
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import PermissionDenied
 

@@ -13,12 +13,10 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
+from orch_proto.published_ports import PortIndex, place_of
+
 from orch_manager import task_states as states
-from orch_manager.authorization.ownership import SHARED_NETWORK
-from orch_manager.authorization.ownership import is_shared
-from orch_manager.authorization.ownership import out_of_scope
-from orch_manager.authorization.ownership import owns
-from orch_manager.authorization.ownership import owns_name
+from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
 from orch_manager.control.log_targets import find_target
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.labels import NAMESPACE_LABEL
@@ -31,8 +29,6 @@ from orch_model.privileges import APPARMOR_PROFILE
 from orch_model.volume_drivers import ANONYMOUS_PREFIX, file_system_of, is_local_driver
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
-from orch_proto.published_ports import PortIndex
-from orch_proto.published_ports import place_of
 from orch_proto.specs_pb2 import (
     ConfigSpec,
     ContainerSpec,

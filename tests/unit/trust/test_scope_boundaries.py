@@ -6,12 +6,12 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
-
 from orch_agent.registry_logins import login_of
 from orch_manager.ca.scope import StackScope
+from orch_proto.image_scope import ImageScope
+
 from orch_manager.control.quotas import quota_usage
 from orch_proto import control_pb2 as control
-from orch_proto.image_scope import ImageScope
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Cluster, Network, Secret, Service
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST

@@ -122,10 +122,10 @@ async def _copy_out(
         return copied
 
 
-async def _report_refusal(stub: ControlAsyncStub, source: Place, reason: str) -> None:
+async def _report_refusal(stub: ControlAsyncStub, source: CopyLocation, reason: str) -> None:
     """Adds a refused copy to the audit log, or warns if that fails."""
-    from orch_cli.commands.common import note
     from orch_cli.connection import calling
+    from orch_cli.queries import note
     from orch_proto import defaults
     from orch_proto.control_pb2 import ReportRefusalRequest
     from orch_rpc.errors import OrchError
