@@ -365,7 +365,7 @@ def test_tasks_of_a_node_that_stays_away_for_a_day_are_orphaned() -> None:
     run(story())
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 10))])
 def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int) -> None:
     """Nodes come and go in any rhythm, with any grace, under changing leaders: in the end each slot runs once."""
 

@@ -24,7 +24,7 @@ from orch_cli.errors import CliError
 from orch_proto import build_session as protocol
 from orch_proto.build_session import Session, SessionBroken
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")]
 
 
 class CountingSession(Session):

@@ -25,6 +25,8 @@ from orch_agent.images.store import ImageStore
 from unit.images.archives import entry, tar
 from unit.images.registries import BadRegistry, Content, image
 
+pytestmark = pytest.mark.slow
+
 LAYERS = [tar(entry("noise", random.Random(7).randbytes(100_000)))]
 
 

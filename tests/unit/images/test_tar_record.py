@@ -15,6 +15,8 @@ from orch_agent.images.limits import DEFAULT_UNPACK_LIMITS
 from orch_agent.images.tarrecord import TarRecorder
 from unit.images.archives import digest, entry, folder, hardlink, symlink, tar
 
+pytestmark = pytest.mark.slow
+
 FORMS = [tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT]
 
 

@@ -13,6 +13,8 @@ from orch_raft.log.snapshots import SnapshotFolder
 from orch_raft.membership import Membership, SnapshotMeta
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path("/snapshots")
 KEYS = Keyring.generate()
 MEMBERSHIP = Membership((Member(1, "a", "192.0.2.1:1"), Member(2, "b", "", Suffrage.LEARNER)), frozenset({9}))

@@ -16,6 +16,8 @@ from orch_runtime.errors import InvalidConfig
 from orch_runtime.oci.cgroup import read_extra_writes
 from orch_runtime.oci.spec import read_spec
 
+pytestmark = pytest.mark.slow
+
 _VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=12)
     | st.sampled_from(["/", "..", "/proc", "rbind", "a:b", "\0", "RLIMIT_CORE", "CAP_KILL", "user"]),

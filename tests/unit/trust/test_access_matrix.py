@@ -19,6 +19,8 @@ from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, ac
 from orch_rpc.errors import PermissionDenied, rpc_errors
 from unit.trust.test_authorization import Bench, with_bench
 
+pytestmark = pytest.mark.slow
+
 CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
 FOR_LIMITED = {

@@ -27,6 +27,8 @@ from orch_rpc.identity import Identity
 from orch_rpc.tls import joining_channel, manager_channel
 from unit.trust.real_manager import FOUNDER, RealManager, with_manager
 
+pytestmark = pytest.mark.slow
+
 ISSUE = "/orch.v1.CA/IssueNodeCertificate"
 
 
