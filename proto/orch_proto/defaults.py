@@ -49,6 +49,9 @@ def _text(group: str, name: str, value: str, reason: str) -> str:
 
 # ---- audit log and quotas --------------------------------------------------------------------------
 _G = "Audit log and quotas"
+LIMITED_USER_PORTS: Final = _integer(
+    _G, "ports that a user with a stack prefix may publish", 1024, "count", "limit", "an eighth of a node's port table"
+)
 QUOTA_CLAIMS_BYTES: Final = _integer(_G, "volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
 AUDIT_FILE_BYTES: Final = _integer(_G, "size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _integer(_G, "audit files per category", 8, "count", "limit", "160 MiB for all ten categories")

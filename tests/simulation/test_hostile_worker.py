@@ -11,8 +11,10 @@ from google.protobuf import text_format
 from orch_manager import tasks as states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.dispatcher import statuses
-from orch_proto.dispatcher_pb2 import StatusBatch
-from orch_proto.objects_pb2 import NodeDescription, Task
+from orch_manager.store.transaction import Transaction
+from orch_proto.dispatcher_pb2 import Replacement, StatusBatch
+from orch_proto.objects_pb2 import Node, NodeDescription, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_rpc.errors import FailedPrecondition
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import LoopClock, run
@@ -86,5 +88,35 @@ def test_huge_node_names_are_refused(template: str) -> None:
         with pytest.raises(FailedPrecondition, match="host name or platform"):
             await cluster.manager.hub.describe("node0", description)
         await cluster.finish()
+
+    run(story())
+
+
+@pytest.mark.parametrize("eviction", ["drain", "label"])
+def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
+    """A made-up replacement would bring the service's secrets back to the node, and cancel the task's move."""
+
+    def evict(transaction: Transaction) -> None:
+        node = transaction.edit(Node, "node0")
+        if eviction == "drain":
+            node.spec.availability = NODE_AVAILABILITY_DRAIN
+        else:
+            node.spec.annotations.labels["trusted"] = "no"
+        transaction.update(node)
+
+    async def story() -> None:
+        cluster, spec = await running_cluster(), service("web", 1)
+        spec.task.placement.constraints.append("node.labels.trusted != no")
+        spec.task.container.env.append("VERSION=2")
+        await cluster.apply(stack(spec))
+        await cluster.converge()
+        (task,) = filter(states.is_wanted, cluster.store.all(Task))
+        await cluster.store.update(evict, reason="evict")
+        await asyncio.sleep(30)
+        forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=states.RUNNING)
+        take = partial(statuses.take, node_id="node0", replacements=[forged], updates=[], term=1)
+        taken = await cluster.store.update(take, reason="statuses")
+        await cluster.finish()
+        assert taken.refused == [forged.task_id]
 
     run(story())

@@ -23,6 +23,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import Reader
 from orch_manager.store.transaction import Transaction
 from orch_proto import control_pb2 as control
+from orch_proto import defaults
 from orch_proto.network_needs import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.privileges import APPARMOR_PROFILE
@@ -259,12 +260,24 @@ class StackScope:
         for spec in specs:
             self._require_names(prefix, Service, (each.service for each in spec.depends_on))
             self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
-        self._check_ports(prefix, specs)
+        if any(spec.endpoint.ports for spec in specs):
+            self._check_port_count(prefix, specs)
+            self._check_ports(prefix, specs)
+
+    def _check_port_count(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
+        """Leaves room for other stacks in the nodes' port tables. A count that does not grow always passes."""
+        own = (each for each in self._reader.all(Service) if owns(self._reader, prefix, each))
+        before = {name_of(each): len(each.spec.endpoint.ports) for each in own}
+        total = sum((before | {each.annotations.name: len(each.endpoint.ports) for each in specs}).values())
+        if total > max(defaults.LIMITED_USER_PORTS, sum(before.values())):
+            raise PermissionDenied(
+                f"cannot publish {total} ports",
+                f"your stacks may publish {defaults.LIMITED_USER_PORTS} in total",
+                "publish fewer ports, or ask an admin to deploy it",
+            )
 
     def _check_ports(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
         """Refuses other stacks' ports. In host mode, a waiting task would take one over when its owner restarts."""
-        if not any(spec.endpoint.ports for spec in specs):
-            return
         foreign, present = PortIndex(), set()
         for service in self._reader.all(Service):
             is_own = owns(self._reader, prefix, service)

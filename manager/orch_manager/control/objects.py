@@ -112,10 +112,9 @@ class Objects:
         if label == "service":
             spec = await self._resolved_service(spec, what)
         object_id = self._ids.new()
+        write = rechecked(request, lambda transaction: self._write_new(transaction, label, spec, object_id, what))
         with told_as(what):
-            written = await self._store.update(
-                lambda transaction: self._write_new(transaction, label, spec, object_id, what), reason=f"create {label}"
-            )
+            written = await self._store.update(write, reason=f"create {label}")
         _log.info("created", kind=label, name=spec.annotations.name, id=object_id)
         return self._as_it_is(written)
 

@@ -12,12 +12,14 @@ from dataclasses import dataclass, field
 
 from orch_manager import tasks as states
 from orch_manager.clock import ID_LENGTH
+from orch_manager.scheduler.constraints import first_broken
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults, generic_resources, restart
 from orch_proto.batching import by_size
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import FailureReason, TaskState, TaskStatus
 
 
@@ -124,7 +126,12 @@ def _resource_refusal(transaction: Transaction, old: Task) -> str:
 
 def _slot_refusal(transaction: Transaction, old: Task) -> str:
     """Why the slot of a task that the leader has replaced as well cannot be given back to its node."""
+    node = transaction.get(Node, old.node_id)
+    if node is None or node.spec.availability == NODE_AVAILABILITY_DRAIN:
+        return "its node is drained"
     rivals = _rivals(transaction, old)
+    if any(first_broken(tuple(rival.spec.placement.constraints), node) for rival in rivals):
+        return "its node no longer meets the constraints"
     if not rivals:
         return "its slot is not wanted any more"
     if any(rival.status.state >= states.RUNNING or rival.spec_version != old.spec_version for rival in rivals):

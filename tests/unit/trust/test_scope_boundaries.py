@@ -11,6 +11,7 @@ from orch_agent.registry_logins import login_of
 from orch_manager.ca.scope import StackScope
 from orch_manager.control.quotas import quota_usage
 from orch_proto import control_pb2 as control
+from orch_proto import defaults
 from orch_proto.image_scope import ImageScope
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Cluster, Network, Secret, Service
@@ -81,3 +82,15 @@ def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:
         secret.meta.version_index, secret.spec.annotations.name, secret.spec.registry = index, name, "docker.io"
         secret.spec.data = RegistryLogin(username=name).SerializeToString()
     assert login_of("bank/web", "bank", secrets) == RegistryLogin(username="login.docker.io")
+
+
+def test_a_limited_user_cannot_use_up_the_published_ports() -> None:
+    """The nodes' port tables and the dynamic range serve all stacks. Ports count across the user's services."""
+    state, full, extra = state_with(), service(), service("shop_extra")
+    for number in range(defaults.LIMITED_USER_PORTS):
+        full.endpoint.ports.add(target_port=number + 1)
+    state.put(Service(id="web", spec=full))
+    StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", full))
+    extra.endpoint.ports.add(target_port=80)
+    with pytest.raises(PermissionDenied, match="publish fewer"):
+        StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", extra))
