@@ -100,7 +100,7 @@ NOUNS: Final[Mapping[str, Noun]] = {
             "ls": "List nodes",
             "ps": "List the tasks of nodes",
             "inspect": "Show everything about nodes",
-            "update": "Change labels and availability of a node",
+            "update": "Change a node's labels, availability, name or policy",
             "drain": "Move all tasks away from nodes",
             "activate": "Let nodes take tasks again",
             "promote": "Make nodes managers",

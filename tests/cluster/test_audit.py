@@ -30,6 +30,7 @@ def test_relayed_calls_have_their_real_outcome(playground: Playground, tmp_path:
     outcomes = [each["outcome"] for each in records(playground, "method=SendToNode") if each["outcome"] != "STARTED"]
     playground.orch("image", "rm", "audited:1", "audited:2")
     assert outcomes[-3:] == ["FAILED_PRECONDITION", "OK", "OK"]
+    assert records(playground, "object=image_import on node")
 
 
 def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None:
@@ -40,6 +41,7 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
     playground.orch("stack", "rm", "copied")
     found = {each["method"]: each for each in records(playground, "object=copied_web")}
     assert found["Control/ReportRefusal"]["decision"] == "denied"
+    assert found["Control/Exec"]["object"].startswith("copy_out in task copied_web.1")
     assert " on node " in found["Control/Exec"]["object"]
 
 

@@ -208,7 +208,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
             force=arguments.force,
             hostname=arguments.hostname,
         )
-    print(arguments.reference)
+    print(arguments.hostname or arguments.reference)
     return EXIT_OK
 
 

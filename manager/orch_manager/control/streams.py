@@ -157,7 +157,7 @@ class Streams:
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
         kind = first.start.task_call.WhichOneof("call")
         task = self._running_task(first.start.target, alone=kind in ("pause", "copy_in"))
-        current_call().about(f"task {name_of(task)} {task.id} on node {task.node_id}")
+        current_call().about(f"{kind or 'exec'} in task {name_of(task)} {task.id} on node {task.node_id}")
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call
@@ -187,7 +187,7 @@ class Streams:
         # The manager that people asked, also when it has passed the call on.
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
-        call.about(f"node {node_id}")
+        call.about(f"{first.start.call.WhichOneof('call')} on node {node_id}")
         confine_image_call(self._store, call.caller.stack_prefix, first.start.call)
         await record_source(self._store, node_id, first.start.call)
         self._add_login(first.start.call)
