@@ -76,8 +76,8 @@ def test_limited_user_deploys_a_build(limited: Orch, tmp_path: Path) -> None:
     """The default image name of a stack file is within the scope, on every node."""
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN rm /bin/vi\nUSER 1000\n")
     (tmp_path / "stack.yml").write_text("services: {web: {build: ., stop_signal: KILL, deploy: {mode: global}}}")
-    limited("deploy", "--name", "shopbuilt", str(tmp_path / "stack.yml"))
-    limited("stack", "rm", "shopbuilt")
+    limited("deploy", "--name", "shop-built", str(tmp_path / "stack.yml"))
+    limited("stack", "rm", "shop-built")
 
 
 def test_caches_are_separate(trio: Playground, limited: Orch, tmp_path: Path) -> None:
