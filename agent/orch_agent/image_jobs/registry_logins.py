@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from orch_proto.registries import is_cluster_login
-
 from orch_images.registry.credentials import Credentials, Login
-from orch_model.registries import registry_of
+from orch_model.registries import is_cluster_login, registry_of
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 

@@ -24,7 +24,7 @@ from orch_images.store import ImageStore
 from orch_model.build import session as protocol
 from orch_model.build.session import BuildSession, SessionBroken
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")]
 
 
 class CountingSession(BuildSession):

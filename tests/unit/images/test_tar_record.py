@@ -15,6 +15,8 @@ from orch_images.layers.tar_record import TarRecorder
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
 from unit.images.archives import digest, entry, folder, hardlink, symlink, tar
 
+pytestmark = pytest.mark.slow
+
 FORMS = [tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT]
 
 
