@@ -7,14 +7,16 @@ import socket
 import struct
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, ask, family_of, inside, ping, task, until
+from network.netlab import FRONT, ask, family_of, inside, ping, task, udp_socket, until
 from orch_network import limits
+from orch_network.addresses import mac_of
 from orch_network.client import NetworkClient
-from orch_network.protocol import Task, TaskAddress
+from orch_network.protocol import Network, Task, TaskAddress
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -89,3 +91,31 @@ def test_a_task_cannot_impersonate_another_host(lab: Lab, net: NetworkClient) ->
         raw.sendto(reply, ("eth0", ETH_P_ARP, 0, 0, limits.GATEWAY_MAC))
     lab.serve(victim, "victim", 80)
     assert ask(peer, "10.0.1.6", 80)["name"] == "victim"
+
+
+def _vxlan_packet(vni: int, node: str, source: str, destination: str) -> bytes:
+    """Returns `PAYLOAD` as another node would send it to a task on `node` (RFC 7348)."""
+    addresses = socket.inet_aton(source) + socket.inet_aton(destination)
+    start = struct.pack(">BxH4xBB", 0x45, 20 + len(PAYLOAD), 64, 253)
+    checksum = -sum(struct.unpack(">9H", start + addresses)) % 0xFFFF
+    ethernet = mac_of(socket.inet_aton(node)) + mac_of(socket.inet_aton(source)) + b"\x08\0"
+    return struct.pack(">B3xI", 8, vni << 8) + ethernet + start + checksum.to_bytes(2, "big") + addresses + PAYLOAD
+
+
+def test_a_task_cannot_send_into_another_overlay(lab: Lab, net: NetworkClient) -> None:
+    """A task reaches the overlay port of no node, also after the port changes. Firewalls would take it for its node."""
+    other = Network("other", "other", "10.0.9.0/24", "10.0.9.1", vni=4711, underlay=lab.NODE_ADDRESS)
+    packet = _vxlan_packet(other.vni, lab.NODE_ADDRESS, "10.0.9.6", "10.0.9.5")
+    for port in (limits.VXLAN_PORT, 7789):
+        for network in (FRONT, other):
+            net.network_set(replace(network, vxlan_port=port))
+        attacker, victim = net.attach(task("a", "10.0.1.5")), net.attach(task("v", "10.0.9.5", other))
+        for namespace in (attacker, victim):
+            until(partial(is_reachable, namespace, lab.CLIENT_ADDRESS))
+        with capture(victim) as from_host, udp_socket(lab.client_path) as sender:
+            sender.sendto(packet, (lab.NODE_ADDRESS, port))
+        assert from_host, "the packet must be valid"
+        with capture(victim) as injected, capture(lab.client_path) as forwarded, udp_socket(attacker) as sender:
+            for address in (lab.NODE_ADDRESS, lab.CLIENT_ADDRESS):
+                sender.sendto(packet, (address, port))
+        assert (len(injected), len(forwarded)) == (0, 0)

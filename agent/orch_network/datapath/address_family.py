@@ -57,7 +57,7 @@ class Side:
         self.family = family
         self.subnet: Subnet = parse_subnet(family.pick(network.subnet, network.subnet6), "subnet", family)
         self.extra_subnets: tuple[Subnet, ...] = ()
-        self.update_subnets(network)
+        self.update(network)
         self.gateway = parse_address(family.pick(network.gateway, network.gateway6), "gateway", family)
         self.uplink_address = uplink.router_address(family)
         self.next_hop = uplink.node_address(family)
@@ -68,8 +68,9 @@ class Side:
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
 
-    def update_subnets(self, network: Network) -> None:
-        """Takes over the subnets that were added to the network."""
+    def update(self, network: Network) -> None:
+        """Takes over the subnets that were added to the network, and its overlay port."""
+        self._vxlan_port = network.vxlan_port
         if self.family is IPV4:
             self.extra_subnets = tuple(parse_subnet(text, "subnet") for text in network.extra_subnets)
 
@@ -90,6 +91,7 @@ class Side:
             internal=self._internal,
             underlay=self.node_name,
             cloud_metadata=self._cloud_metadata,
+            vxlan_port=self._vxlan_port,
         )
 
     def open(self, nftables: Nftables) -> None:

@@ -252,7 +252,7 @@ class Router:
         """Takes over new overlay settings and added subnets; ``lacks_overlay`` and ``repair`` do the rest."""
         self.network = network
         for side in self.sides:
-            side.update_subnets(network)
+            side.update(network)
         self.overlay.move(network)
         self._name_node()
         self._nftables.distrust()

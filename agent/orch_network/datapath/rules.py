@@ -175,6 +175,7 @@ def router_ruleset(
     internal: bool,
     underlay: bytes = b"",
     cloud_metadata: bool = False,
+    vxlan_port: int = limits.VXLAN_PORT,
 ) -> Ruleset:
     """A router's table: balancing, hairpin, egress; with ``underlay``, this node's address there, the mesh."""
     family = family_of(gateway)
@@ -219,6 +220,11 @@ def router_ruleset(
         for address in _METADATA
         if family_of(address) is family and not cloud_metadata
     ]
+    # A node would unwrap such a packet into whichever network it names. Replies are dropped too: a task can be the
+    # client as well, and choose this port.
+    is_udp = (x.layer4_protocol(R0), x.equals(R0, bytes((x.PROTOCOL_UDP,))))
+    to_overlay_port = (x.destination_port(R0), x.equals(R0, vxlan_port.to_bytes(2, "big")))
+    egress.append(_rule(*is_udp, *to_uplink, *to_overlay_port, x.drop()))
     # Raw sockets can send packets that belong to no connection. These skip NAT and all rules about new connections.
     drop_untracked = _rule(*to_uplink, x.has_no_connection(R0), x.drop())
     return Ruleset(
