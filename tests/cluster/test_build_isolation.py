@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground, Result, wait_for
+from network.netlab import udp_socket
 
 pytestmark = pytest.mark.long
 Orch = Callable[..., Result]
@@ -124,3 +126,22 @@ def test_policy_changes_apply_to_builds(trio: Playground, tmp_path: Path) -> Non
     finally:
         trio.orch("node", "update", "node-1", "--allow", "host-network")
     wait_for(lambda: not is_refused(), "the permission")
+
+
+def test_builds_cannot_reach_a_custom_overlay_port(clean: Playground, tmp_path: Path) -> None:
+    """A step's UDP packets reach a port of the node until it becomes the cluster's overlay port."""
+    node = clean.place(1)
+    step = f"RUN busybox timeout 1 busybox nslookup -type=a name. {node.address}:7789 || true"
+
+    def is_reached() -> bool:
+        with udp_socket(str(node.namespace_path)) as listener:
+            listener.bind(("", 7789))
+            build(clean.orch, tmp_path, step, "--no-cache")
+            return bool(select.select([listener], [], [], 0)[0])
+
+    assert is_reached()
+    clean.orch("cluster", "update", "--data-path-port", "7789")
+    try:
+        wait_for(lambda: not is_reached(), "the port to be blocked")
+    finally:
+        clean.orch("cluster", "update", "--data-path-port", "4789")

@@ -100,3 +100,13 @@ def test_global_sysctls_are_refused(node: RuntimeNode, name: str) -> None:
 
     with pytest.raises(RuntimeFailure, match="namespace"):
         node.plan(["true"], change=change)
+
+
+def test_subpath_link_stays_in_its_volume(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
+    """A subpath that a task has replaced with a link does not mount a host directory (CVE-2017-1002101)."""
+    volume = tmp_path / "volume"
+    Path(f"{volume}{tmp_path}/inside").mkdir(parents=True)
+    (volume / "link").symlink_to(tmp_path)
+    mount = {"destination": "/m", "type": "bind", "source": str(volume), "options": ["x-orch.subpath=link"]}
+    plan = node.plan(["ls", "/m"], change=lambda config: config["mounts"].append(mount))
+    assert node.run_to_end(client, plan)[1] == "inside\n"

@@ -225,6 +225,7 @@ class Agent:
             socket=places.manager_socket.with_name(SOCKET_NAME),
             logins_socket=logins_socket,
             policy=lambda: Policy.of(places.policies, self._records.policy.cluster, self._records.policy.node),
+            overlay_port=lambda: self._records.policy.data_path_port,
         )
         self._collection = ImageCollection(
             membership.node_id,

@@ -36,11 +36,13 @@ class RoutedBuildNetwork:
     Args:
         socket: the control socket of the network process.
         host_gateway: the address at which steps reach the node.
+        overlay_port: the overlay's UDP port, which steps must not reach.
     """
 
-    def __init__(self, socket: str, host_gateway: str) -> None:
+    def __init__(self, socket: str, host_gateway: str, overlay_port: int) -> None:
         self.host_gateway = host_gateway
         self._socket = socket
+        self._overlay_port = overlay_port
         self._id = step_containers.new_id()
         self._lock = threading.Lock()
         self._path = ""
@@ -55,7 +57,7 @@ class RoutedBuildNetwork:
             if not self._path:
                 try:
                     with NetworkClient(self._socket) as client:
-                        client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY))
+                        client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY, vxlan_port=self._overlay_port))
                         self._path = client.attach(Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id))
                 except NetworkFailure as error:
                     raise BuildError(f"cannot create the build's network: {error}; run orch doctor") from error

@@ -48,6 +48,7 @@ class BuildServer:
         socket: where clients of this host ask.
         logins_socket: where builds ask for the cluster's logins.
         policy: returns the node's current policy.
+        overlay_port: returns the overlay's current UDP port; 0 for the default.
     """
 
     def __init__(
@@ -61,9 +62,11 @@ class BuildServer:
         socket: Path,
         logins_socket: Path,
         policy: Callable[[], Policy],
+        overlay_port: Callable[[], int],
     ) -> None:
         self._workers = workers
         self._policy = policy
+        self._overlay_port = overlay_port
         self._places = {
             "images": str(images),
             "runtime_socket": str(runtime_socket),
@@ -78,6 +81,7 @@ class BuildServer:
         policy = self._policy()
         return {
             **self._places,
+            "overlay_port": str(self._overlay_port() or defaults.DATA_PATH_PORT),
             "allows_privileged": "yes" if policy.allows(privileges.PRIVILEGED) else "",
             "allows_host_network": "yes" if policy.allows(privileges.HOST_NETWORK) else "",
         }

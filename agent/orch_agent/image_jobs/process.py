@@ -220,7 +220,7 @@ def _child(order: dict[str, str], connection: socket.socket, *, is_crowded: bool
                 allows_privileged=order["allows_privileged"] == "yes",
                 logins_socket=Path(order["logins_socket"]),
                 allows_host_network=order["allows_host_network"] == "yes",
-                network=RoutedBuildNetwork(order["network_socket"], order["host_gateway"]),
+                network=RoutedBuildNetwork(order["network_socket"], order["host_gateway"], int(order["overlay_port"])),
                 scope=_scope_of(order),
             )
             build(connection, place, is_crowded=is_crowded)

@@ -28,7 +28,13 @@ from orch_proto.dispatcher_pb2 import (
     ClusterSubnets,
     ServiceEndpoints,
 )
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
+from orch_proto.objects_pb2 import Cluster
+from orch_proto.objects_pb2 import Config
+from orch_proto.objects_pb2 import Network
+from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Secret
+from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import Task
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
 _REMOVE: Final = AssignmentAction.ASSIGNMENT_ACTION_REMOVE
@@ -107,7 +113,9 @@ class NodeAssignments:
     def changed_policy(self) -> AssignedPolicy | None:
         """Returns the node's policy rules, or None if they are the same as at the last call."""
         node = self._reader.get(Node, self._node_id) or Node()
-        before, self._policy = self._policy, AssignedPolicy(cluster=cluster_rules(self._reader), node=node.spec.policy)
+        port = next((cluster.spec.network.data_path_port for cluster in self._reader.all(Cluster)), 0)
+        policy = AssignedPolicy(cluster=cluster_rules(self._reader), node=node.spec.policy, data_path_port=port)
+        before, self._policy = self._policy, policy
         return None if before == self._policy else self._policy
 
     @staticmethod
