@@ -28,13 +28,7 @@ from orch_proto.dispatcher_pb2 import (
     ClusterSubnets,
     ServiceEndpoints,
 )
-from orch_proto.objects_pb2 import Cluster
-from orch_proto.objects_pb2 import Config
-from orch_proto.objects_pb2 import Network
-from orch_proto.objects_pb2 import Node
-from orch_proto.objects_pb2 import Secret
-from orch_proto.objects_pb2 import Service
-from orch_proto.objects_pb2 import Task
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
 _REMOVE: Final = AssignmentAction.ASSIGNMENT_ACTION_REMOVE
