@@ -68,11 +68,17 @@ def completed_job(task: Task) -> bool:
     return task.status.state == COMPLETE and task.HasField("job_iteration")
 
 
+def set_message(task: Task, message: str) -> None:
+    """Sets the status message. Task lists show it until the task is assigned to a node."""
+    task.status.message = message
+    task.status.notice = message if task.status.state <= PENDING else ""
+
+
 def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int, term: int, error: str = "") -> None:
     """Writes what the manager observed, into a task that is the caller's own copy."""
     task.status.state = state
     task.status.timestamp_unix_ms = now_ms
-    task.status.message = message
+    set_message(task, message)
     task.status.error = error
     task.status.ClearField("unschedulable")
     task.status.term = term
@@ -176,6 +182,7 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: i
         job_iteration=service.spec_version if is_job(service) else None,
     )
     set_status(task, NEW, "created", now_ms=now_ms, term=term)
+    task.status.notice = ""
     return task
 
 

@@ -612,6 +612,8 @@ class TaskStatus(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     UNSCHEDULABLE_FIELD_NUMBER: _builtins.int
+    NOTICE_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -625,6 +627,12 @@ class TaskStatus(_message.Message):
     term: _builtins.int
     unschedulable: _builtins.bool
     """Of a PENDING task that found no node: false while tasks that are stopping may still make room for it."""
+    notice: _builtins.str
+    """The part of `message` that task lists show: why the task is waiting, or a warning about its container.
+    Absent only if an older version wrote the status.
+    """
+    paused: _builtins.bool
+    """Whether the container of a RUNNING task is paused."""
     @_builtins.property
     def container(self) -> Global___ContainerStatus: ...
     @_builtins.property
@@ -648,13 +656,20 @@ class TaskStatus(_message.Message):
         term: _builtins.int = ...,
         limits: Global___LimitsStatus | None = ...,
         unschedulable: _builtins.bool | None = ...,
+        notice: _builtins.str | None = ...,
+        paused: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "notice", b"notice", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__notice: _TypeAlias = _typing.Literal["notice"]  # noqa: Y015
+    _WhichOneofArgType__notice: _TypeAlias = _typing.Literal["_notice", b"_notice"]  # noqa: Y015
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__notice) -> _WhichOneofReturnType__notice | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unschedulable) -> _WhichOneofReturnType__unschedulable | None: ...
 
 Global___TaskStatus: _TypeAlias = TaskStatus  # noqa: Y015

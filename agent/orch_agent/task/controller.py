@@ -39,7 +39,6 @@ _T = TypeVar("_T")
 KILL_WAIT_S = 10.0
 RECORD_RETRY_S = 5.0
 LAST_GRACE_S = 2.0  # what is left at least after pre_stop, as in Kubernetes
-PAUSED_MESSAGE = "paused"
 
 
 def now_ms() -> int:
@@ -94,6 +93,7 @@ class TaskController:
         self.departure = Departure()
         self._paused = found is not None and found.paused
         self._oom_count = 0
+        self._summary, self._summary_is_warning = "started", False
         self._kill_reason: TaskFailure | None = None
         self._unpublished = ""
         self._is_written = True
@@ -169,7 +169,11 @@ class TaskController:
         """The container was frozen, or goes on; a frozen one answers no health check, and is thawed to be stopped."""
         self._paused = paused
         if self.status.state == types.TASK_STATE_RUNNING:
-            self.status.message = PAUSED_MESSAGE if paused else self._with_notes("resumed")
+            self.status.paused = paused
+            if paused:
+                self._set_message("paused")
+            else:
+                self._set_message("resumed", self._notice())
             self._report()
 
     def note_oom(self) -> None:
@@ -177,7 +181,7 @@ class TaskController:
         self._oom_count += 1
         if self.status.state == types.TASK_STATE_RUNNING:
             times = "" if self._oom_count == 1 else f" ({self._oom_count} times)"
-            self.status.message = f"{OOM_REMARK}{times}"
+            self._set_message(f"{OOM_REMARK}{times}", is_warning=True)
             self._log.warning("task.out_of_memory", count=self._oom_count)
             self._report()
 
@@ -187,7 +191,7 @@ class TaskController:
             return
         self._unpublished = why
         if self.status.state == types.TASK_STATE_RUNNING and not self._paused:
-            self.status.message = self._with_notes(self.status.message.partition("; ")[0])
+            self._set_message(self._summary, self._notice(), is_warning=self._summary_is_warning)
             self._report()
 
     # ---- its life ----------------------------------------------------------------------------------
@@ -357,7 +361,7 @@ class TaskController:
                 await self._desired_changed.wait()
             self.status.limits.CopyFrom(await set_limits(self._around.runtime, self.task))
             if not self.status.limits.error:
-                self.status.message = self._with_notes("limits changed")
+                self._set_message("limits changed", self._notice())
             self._around.records.note_status(self.task.id, self.status)
             self._report()
 
@@ -475,18 +479,24 @@ class TaskController:
 
     def _running(self, message: str) -> None:
         if self.status.state < types.TASK_STATE_RUNNING:
-            self._step(types.TASK_STATE_RUNNING, self._with_notes(message))
+            self._step(types.TASK_STATE_RUNNING, message, self._notice())
             self._around.records.note_status(self.task.id, self.status)
 
-    def _with_notes(self, message: str) -> str:
-        """A message, and after it what was asked for and cannot be done here, which must not pass in silence."""
-        return "; ".join(filter(None, (message, *self._warnings, self._unpublished)))
+    def _notice(self) -> str:
+        """Returns the warnings about settings that this node could not apply."""
+        return "; ".join(filter(None, (*self._warnings, self._unpublished)))
+
+    def _set_message(self, summary: str, notice: str = "", *, is_warning: bool = False) -> None:
+        """Sets the status message. Task lists show the notice, and the summary too if it is a warning."""
+        self._summary, self._summary_is_warning = summary, is_warning
+        self.status.message = f"{summary}; {notice}" if notice else summary
+        self.status.notice = self.status.message if is_warning else notice
 
     def _ended_by_itself(self, end: ContainerExit) -> None:
         self._note_exit(end)
         if self._kill_reason is not None and end.code != 0:
             raise self._kill_reason
-        self._end(types.TASK_STATE_COMPLETE, completion_message(end))
+        self._end(types.TASK_STATE_COMPLETE, completion_message(end), OOM_REMARK if end.oom_killed else "")
 
     def _note_exit(self, end: ContainerExit) -> None:
         if end.code is not None:
@@ -501,22 +511,23 @@ class TaskController:
         self.status.reason = failure.reason
         self._end(state, "failed" if failed else "rejected")
 
-    def _end(self, state: types.TaskState.ValueType, message: str) -> None:
+    def _end(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         # Sent before the leader is told, so that whoever gets the address next attaches after this.
         self._around.preparation.release_network(self.task)
-        self._step(state, message)
+        self._step(state, message, notice)
         self._is_written = self._around.records.note_status(self.task.id, self.status)
 
-    def _step(self, state: types.TaskState.ValueType, message: str) -> None:
+    def _step(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         assert state > self.status.state, "observed state only grows"
         self.status.state = state
-        self.status.message = message
+        self.status.paused = False
+        self._set_message(message, notice)
         self.status.timestamp_unix_ms = now_ms()
         self.status.applied_by = self._around.node_id
         # The leader's audit log has every step of every task; here an operator wants to see what came of it.
         tell = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
         name = types.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
-        tell("task.state", state=name, message=message, error=self.status.error)
+        tell("task.state", state=name, message=self.status.message, error=self.status.error)
         self._report()
 
     def _report(self) -> None:

@@ -31,4 +31,4 @@ def completion_message(end: ContainerExit) -> str:
     if end.code != 0:
         reason = types.FAILURE_REASON_SIGNAL if end.code > 128 else types.FAILURE_REASON_EXIT_CODE
         raise TaskFailure(f"task: non-zero exit ({end.code}){remark}", reason)
-    return f"finished{remark}"
+    return "finished"

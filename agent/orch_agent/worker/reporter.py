@@ -113,8 +113,8 @@ def _shortened(status: types.TaskStatus) -> types.TaskStatus:
     short = types.TaskStatus()
     short.CopyFrom(status)
     half = (defaults.STATUS_TEXT_LENGTH - 1) // 2
-    short.message, short.error = (
+    short.message, short.notice, short.error = (
         text if len(text) <= defaults.STATUS_TEXT_LENGTH else f"{text[:half]}…{text[-half:]}"
-        for text in (status.message, status.error)
+        for text in (status.message, status.notice, status.error)
     )
     return short

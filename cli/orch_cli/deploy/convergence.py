@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from orch_cli.legacy_status import upgraded
 from orch_cli.output.tasks import state_word, task_name
 from orch_model.job_runs import SlotState, current_run
 from orch_model.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 
-NO_NODE = "no suitable node"
 _NO_ELIGIBLE_NODE = "no node takes tasks and meets its constraints"
 
 
@@ -250,7 +250,7 @@ def is_unplaced(task: Task) -> bool:
     """Whether the scheduler found no node for a task, and no stopping task is about to make room."""
     status = task.status
     # Older managers do not set the field.
-    unschedulable = status.unschedulable if status.HasField("unschedulable") else NO_NODE in status.message
+    unschedulable = upgraded(status).unschedulable
     return status.state == TaskState.TASK_STATE_PENDING and (unschedulable or bool(status.error))
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from orch_cli.legacy_status import upgraded
 from orch_cli.output.listing import Listing, cut, natural_key, short_id
 from orch_cli.output.units import format_ago, format_duration
 from orch_model.modes import Slot, slot_of
@@ -56,7 +57,7 @@ def current_state(task: Task, node: Node | None, now_ms: int) -> str:
     """``Running 2 minutes ago``; of a task out of sight, since when it is that."""
     if node is not None and is_out_of_sight(task, node):
         return f"Disconnected {format_ago(node.status.since_unix_ms, now_ms)}".rstrip()
-    paused = task.status.state == TaskState.TASK_STATE_RUNNING and task.status.message == "paused"
+    paused = task.status.state == TaskState.TASK_STATE_RUNNING and upgraded(task.status).paused
     word = f"{state_word(task.status.state).capitalize()}{' (paused)' if paused else ''}"
     return f"{word} {format_ago(task.status.timestamp_unix_ms, now_ms)}".rstrip()
 
@@ -70,15 +71,7 @@ def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
         if task.desired_state > TaskState.TASK_STATE_RUNNING or left_ms <= 0:
             return seen
         return f"{seen}; waiting up to {format_duration(left_ms / 1000)}".lower()
-    if status.error:
-        return status.error
-    if status.state in (TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE):
-        # After the state itself stands what was asked for and the node could not do.
-        return status.message if status.message.startswith("out of memory") else status.message.partition("; ")[2]
-    # What a task waits for: an address or a port while it is new, a node while it is pending.
-    if status.state <= TaskState.TASK_STATE_PENDING and status.message not in ("created", "pending"):
-        return status.message
-    return ""
+    return status.error or upgraded(status).notice
 
 
 def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:

@@ -83,10 +83,13 @@ def test_what_a_node_cannot_do_stays_in_a_running_tasks_message(tmp_path: Path) 
         life.controller.note_pause(paused=True)
         life.controller.note_unpublished("port 81 is not published")
         assert life.reported[-1].message == "paused"
+        assert life.reported[-1].paused
         life.controller.note_pause(paused=False)
         assert life.reported[-1].message == "resumed; memory limit not set; port 81 is not published"
         life.controller.note_unpublished("port 82 is not published")
         assert life.reported[-1].message == "resumed; memory limit not set; port 82 is not published"
+        assert life.reported[-1].notice == "memory limit not set; port 82 is not published"
+        assert not life.reported[-1].paused
         life.runtime.end(0)
         await living
 

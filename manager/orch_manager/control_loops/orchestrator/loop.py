@@ -294,7 +294,7 @@ def _set_desired(workspace: Workspace, action: SetDesired) -> None:
     task.desired_state = action.desired_state
     # What the agent last said stands; why it is no longer wanted is told where nothing else is.
     if not states.has_ended(task) and action.desired_state > states.RUNNING:
-        task.status.message = action.reason
+        states.set_message(task, action.reason)
     workspace.put(task)
 
 
