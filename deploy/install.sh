@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Installs orch on this host as a service: the programs in /opt/orch, a systemd unit, the group orch.
+# Installs orch on this host in /opt/orch, and creates its systemd unit and the orch group.
 #
 #   deploy/install.sh                 install or upgrade, and start the node daemon
 #   deploy/install.sh --no-start      install or upgrade only
-#   deploy/install.sh --stage FOLDER  put all files below FOLDER, to look at them or to try them from there
+#   deploy/install.sh --stage DIR     install under DIR, for inspection or testing
 #
-# An upgrade restarts the node daemon; containers go on running.
+# An upgrade restarts the node daemon; containers keep running.
 set -euo pipefail
 # Every user must be able to run the programs, whatever the administrator's umask.
 umask 022
@@ -18,14 +18,14 @@ while [ $# -gt 0 ]; do
   case "$1" in
     --no-start) start= ;;
     --stage) stage=${2:?--stage needs a folder}; start=; shift ;;
-    *) printf 'install: unknown option %s: known are --no-start and --stage FOLDER\n' "$1" >&2; exit 2 ;;
+    *) printf 'install: unknown option %s: use --no-start or --stage DIR\n' "$1" >&2; exit 2 ;;
   esac
   shift
 done
 
 fail() { printf 'install: %s\n' "$*" >&2; exit 1; }
 if [ -z "$stage" ]; then
-  [ "$(id -u)" = 0 ] || fail "installing for all users needs root: repeat it with sudo"
+  [ "$(id -u)" = 0 ] || fail "installing for all users needs root: run this script with sudo"
   [ -z "$start" ] || [ -d /run/systemd/system ] ||
     fail "this host does not run systemd: install with --no-start and let your init system run /opt/orch/venv/bin/orchd"
 fi
@@ -39,7 +39,7 @@ if ! "$venv/bin/python" -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] &&
   "$python" -m venv --clear "$venv"
 fi
 quiet=(--quiet --quiet --disable-pip-version-check --no-input)
-# The lock file holds development's packages too; as constraints it pins only what orch itself asks for.
+# The lock file includes development packages. Using it as constraints avoids installing them.
 constraints=$(mktemp)
 trap 'rm -f "$constraints"' EXIT
 sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements-dev.lock >"$constraints"
@@ -58,7 +58,7 @@ if [ -z "$stage" ]; then
 fi
 if [ -n "$start" ]; then
   systemctl enable --quiet orchd.service
-  # Returns when the daemon answers.
+  # Returns when the daemon responds.
   systemctl restart orchd.service || fail "orchd did not start: see journalctl -u orchd"
   if "$venv/bin/orch" --host unix:///run/orch/manager.sock node info | grep '^Cluster:' >/dev/null; then
     echo 'orch is upgraded and its containers kept running. Check the cluster on a manager with: orch node ls'

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Installs on a Debian or Ubuntu host what orch needs and is missing, and makes .venv with the locked versions.
+# Installs missing packages on a Debian or Ubuntu host, and creates .venv from the lock file.
 #
-#   deploy/prepare-host.sh                   what a node and the examples need, and .venv
-#   deploy/prepare-host.sh --tests           and what the tests need besides
-#   deploy/prepare-host.sh --python-only     .venv alone: enough for unit tests, and for orch against a cluster elsewhere
-#   deploy/prepare-host.sh --packages-only   what a node needs, no .venv
-#   deploy/prepare-host.sh --print-python    prints which Python is used
+#   deploy/prepare-host.sh                   packages for a node and the examples, plus .venv
+#   deploy/prepare-host.sh --tests           also the packages for the tests
+#   deploy/prepare-host.sh --python-only     only .venv, for unit tests or a remote client
+#   deploy/prepare-host.sh --packages-only   only the packages for a node
+#   deploy/prepare-host.sh --print-python    print the interpreter's path
 #
 # PYTHON names the interpreter, 3.11 or newer. Without it, .venv keeps its interpreter and a new one gets python3.
-# ORCH_VENV names a folder to use in place of .venv.
+# ORCH_VENV names a directory to use in place of .venv.
 #
-# Run again, it changes nothing when nothing is missing. It needs root (or sudo) only when packages are missing.
+# The script is safe to rerun. It needs root (or sudo) only when packages are missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin:/sbin"
@@ -37,7 +37,7 @@ case "${1:-}" in
   "") needs+=("${example_needs[@]}") ;;
   --tests) needs+=("${example_needs[@]}" "${test_needs[@]}") ;;
   --python-only | --print-python) needs=() ;;
-  *) fail "unknown option $1: they stand at the top of this script" ;;
+  *) fail "unknown option $1: see the usage at the top of this script" ;;
 esac
 
 # Prints the real path of an interpreter, which is outside of any virtual environment; fails if it is too old.
@@ -82,7 +82,7 @@ install_packages() {
   command -v apt-get >/dev/null ||
     fail "cannot install $*: this host has no apt-get; install them with its own package manager and run this again"
   say "installing $*"
-  # A package must not start its service: what is wanted of them is the program.
+  # Only the programs are needed, so prevent packages from starting their services.
   local policy=/usr/sbin/policy-rc.d made_policy=
   if [ ! -e "$policy" ]; then
     printf '#!/bin/sh\nexit 101\n' | as_root tee "$policy" >/dev/null
@@ -92,7 +92,7 @@ install_packages() {
   local options=(-qq -y --no-install-recommends -o DPkg::Lock::Timeout=300)
   local status=0 log
   log=$(mktemp)
-  # The lists may be absent or old: fetch them once, only when the packages cannot be had without.
+  # The package lists may be missing or stale. Update them only if necessary.
   as_root env DEBIAN_FRONTEND=noninteractive apt-get install "${options[@]}" "$@" >"$log" 2>&1 || {
     as_root apt-get update -qq >>"$log" 2>&1 || true
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install "${options[@]}" "$@" >>"$log" 2>&1 || status=$?
@@ -100,7 +100,7 @@ install_packages() {
   [ -z "$made_policy" ] || as_root rm -f "$policy"
   if [ "$status" != 0 ]; then
     cat "$log" >&2
-    fail "apt-get could not install $*: see its words above; mend that and run this again"
+    fail "apt-get could not install $*: fix the error above and run this again"
   fi
   rm -f "$log"
   local service
@@ -126,17 +126,17 @@ if [ "${1:-}" = --packages-only ]; then python=$(find_python); else python=$(fin
 [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
 if [ "${1:-}" = --packages-only ]; then exit; fi
 
-# The stamp names all that decides what .venv holds; it is written last, so a broken installation is made anew.
+# The stamp covers every input of .venv. It is written last, so an interrupted installation is redone.
 stamp="$python $("$python" -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock agent/orch-runtime cli/orch | sha256sum) $PWD"
 if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
-  say "making $venv (with $python)"
+  say "creating $venv (with $python)"
   if [ "$(resolve_python "$venv/bin/python")" != "$python" ] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then
     [ -e "$venv/pyvenv.cfg" ] || [ -z "$(ls -A "$venv" 2>/dev/null)" ] ||
-      fail "cannot replace $venv: it is not a virtual environment; remove it, or set ORCH_VENV to another folder"
+      fail "cannot replace $venv: it is not a virtual environment; remove it, or set ORCH_VENV to another directory"
     "$python" -m venv --clear "$venv"
   fi
   quiet=(--quiet --quiet --disable-pip-version-check --no-input)
-  # Packages first, each checked against its digest; then the project itself, built with the locked back end.
+  # Install the hash-checked dependencies first, so that orch is built with the locked backend.
   "$venv/bin/python" -m pip install "${quiet[@]}" --require-hashes -r requirements-dev.lock
   "$venv/bin/python" -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
   printf '%s' "$stamp" >"$venv/orch-stamp"

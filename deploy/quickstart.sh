@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# From a fresh Debian or Ubuntu host to a running stack: installs what is missing, starts a playground of three
-# managers, deploys compose-examples/hello and asks it for a page. Run again, it goes on from whatever is there already.
+# Installs orch on a Debian or Ubuntu host, starts a playground with three managers, deploys compose-examples/hello
+# and fetches a page from it. The script is safe to rerun.
 #
-#   deploy/quickstart.sh                all of it
-#   deploy/quickstart.sh --setup-only   the installation alone: afterwards .venv/bin/orch works
+#   deploy/quickstart.sh                run all steps
+#   deploy/quickstart.sh --setup-only   only install .venv/bin/orch
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 case "${1:-}" in
   "" | --setup-only) ;;
-  *) printf 'quickstart: unknown option %s: only --setup-only is known\n' "$1" >&2; exit 2 ;;
+  *) printf 'quickstart: unknown option %s: the only option is --setup-only\n' "$1" >&2; exit 2 ;;
 esac
 
 ORCH_VENV=.venv deploy/prepare-host.sh
@@ -20,7 +20,7 @@ if [ "${1:-}" = --setup-only ]; then
   exit 0
 fi
 
-# A node makes namespaces, cgroups and mounts.
+# A node needs root to create namespaces, cgroups and mounts.
 if [ "$(id -u)" != 0 ]; then
   command -v sudo >/dev/null || { echo 'quickstart: a node needs root and there is no sudo: run this as root' >&2; exit 1; }
   exec sudo bash deploy/quickstart.sh
@@ -29,11 +29,11 @@ fi
 say() { printf '\n==> %s\n' "$*"; }
 
 if host=$("$orch" playground env 2>/dev/null); then
-  say "The playground is up already"
+  say "The playground is already running"
   "$orch" playground start
 else
   if "$orch" playground status >/dev/null 2>&1; then
-    say "Removing a playground that no longer runs"
+    say "Removing a stopped playground"
     "$orch" playground down
   fi
   say "Starting a cluster of three nodes on this machine: orch playground up --managers 3"
@@ -45,41 +45,41 @@ eval "$host"
 say "Deploying a stack of three small web servers: orch deploy compose-examples/hello/stack.yml"
 "$orch" deploy compose-examples/hello/stack.yml
 
-say "What runs: orch node ls, orch stack ps hello"
+say "Listing nodes and tasks: orch node ls, orch stack ps hello"
 "$orch" node ls
 "$orch" stack ls
 "$orch" stack ps hello
 
 url=http://172.31.250.11:8080/
-say "What it answers at $url"
+say "Fetching $url"
 .venv/bin/python - "$url" <<'PYTHON'
 import sys
 import time
 import urllib.error
 import urllib.request
 
-# The replicas run; the first request may still meet a server that is about to listen.
+# A running replica may not be listening yet.
 deadline = time.monotonic() + 10
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 while True:
     try:
-        with opener.open(sys.argv[1], timeout=5) as answer:
-            print(f"HTTP {answer.status}\n{answer.read(4096).decode(errors='replace').strip()}")
+        with opener.open(sys.argv[1], timeout=5) as response:
+            print(f"HTTP {response.status}\n{response.read(4096).decode(errors='replace').strip()}")
         break
     except (urllib.error.URLError, OSError) as error:
         if time.monotonic() > deadline:
-            sys.exit(f"quickstart: {sys.argv[1]} does not answer: {error}; look at: orch stack ps hello, orch logs hello_web")
+            sys.exit(f"quickstart: {sys.argv[1]} is not responding: {error}; check orch stack ps hello, orch logs hello_web")
         time.sleep(0.1)
 PYTHON
 
 cat <<EOF
 
-It works. To go on:
+It works. Next steps:
   export PATH="$PWD/.venv/bin:\$PATH"
   eval "\$(orch playground env)"
   orch service scale hello_web=5
-  orch playground kill node-2       a node loses its power; look with: orch node ls, orch ps
-  orch playground start node-2      and is back
-  orch playground down              removes everything again
-  docs/guides/first-stack.md        how to write a stack file of your own
+  orch playground kill node-2       simulate a power failure, then check orch node ls and orch ps
+  orch playground start node-2      restart the node
+  orch playground down              remove the playground
+  docs/guides/first-stack.md        learn how to write a stack file
 EOF

@@ -1,4 +1,4 @@
-# A web application and its Redis; entries outlive both, in a volume:
+# A web application backed by Redis, which stores its data in a volume:
 #
 #   orch deploy stack.yml, then open http://127.0.0.1:8000/
 name: guestbook

@@ -1,4 +1,4 @@
-# A web server in an image made from nothing but one static program, which comes from the machine that deploys
+# A web server image that needs only a static busybox, copied from the client machine
 # ("host" in stack.yml). With a registry, FROM busybox replaces the first three instructions.
 FROM scratch
 COPY --from=host bin/busybox /bin/busybox

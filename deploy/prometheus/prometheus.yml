@@ -1,5 +1,5 @@
-# Prometheus for an orch cluster. Put the addresses of your nodes and managers in; by default orchd shows its metrics on
-# loopback only: start it with --metrics-address and --manager-metrics-address to show them to another host.
+# Prometheus configuration for an orch cluster. Fill in the addresses of your nodes and managers.
+# To scrape another host, start its orchd with --metrics-address and --manager-metrics-address.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -9,12 +9,12 @@ rule_files:
   - alerts/*.yml
 
 scrape_configs:
-  # Every node: containers (under cAdvisor's names) and the node's own doing.
+  # Node metrics, and container metrics with cAdvisor's names.
   - job_name: orch-node
     static_configs:
       - targets: ["127.0.0.1:9323"]
 
-  # Every manager: cluster, services, scheduling, consensus.
+  # Cluster, service, scheduler and Raft metrics.
   - job_name: orch-manager
     static_configs:
       - targets: ["127.0.0.1:9324"]

@@ -1,8 +1,7 @@
-# ruff: noqa: INP001 - a program of one file
-"""A guestbook: a page with a form, entries kept in Redis. Standard library only.
+# ruff: noqa: INP001 - a standalone script
+"""A guestbook web application that stores its entries in Redis. Uses only the standard library.
 
-Redis is found by its service's name; a new connection is made for each request, so that a Redis that was replaced is
-found again at once.
+Each request opens a new connection to the Redis service, so the application recovers as soon as Redis is replaced.
 """
 
 import html
@@ -31,7 +30,7 @@ PAGE = """<!doctype html>
 <body>
 <h1>Guestbook</h1>
 <form method="post" action="/"><input name="entry" maxlength="500" required autofocus> <button>Sign</button></form>
-<p>{count} entries, the latest first. Answered by {host}.</p>
+<p>{count} entries, newest first. Answered by {host}.</p>
 <ol>
 {entries}
 </ol>
@@ -40,11 +39,11 @@ PAGE = """<!doctype html>
 
 
 class RedisError(Exception):
-    """Redis answered with an error, or not at all."""
+    """An error response from Redis, or a connection failure."""
 
 
 class Redis:
-    """One connection speaking RESP, Redis's protocol."""
+    """A minimal client for the Redis protocol (RESP)."""
 
     def __enter__(self) -> Self:
         try:
@@ -59,16 +58,16 @@ class Redis:
         self._socket.close()
 
     def command(self, *words: object) -> Any:
-        """Send one command and return its answer: str, int, list or None."""
+        """Sends a command and returns the response: str, int, list or None."""
         encoded = [str(word).encode() for word in words]
         request = b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded)
         try:
             self._socket.sendall(request)
-            return self._answer()
+            return self._read_response()
         except OSError as error:
-            raise RedisError(f"lost Redis at {REDIS_HOST}:{REDIS_PORT}: {error}") from error
+            raise RedisError(f"lost the connection to Redis at {REDIS_HOST}:{REDIS_PORT}: {error}") from error
 
-    def _answer(self) -> Any:
+    def _read_response(self) -> Any:
         line = self._file.readline()
         if not line.endswith(b"\r\n"):
             raise RedisError("Redis closed the connection")
@@ -80,12 +79,12 @@ class Redis:
         if kind == b":":
             return int(rest)
         if kind == b"$":
-            return None if rest == "-1" else self._bulk(int(rest))
+            return None if rest == "-1" else self._read_bulk(int(rest))
         if kind == b"*":
-            return None if rest == "-1" else [self._answer() for _ in range(int(rest))]
-        raise RedisError(f"Redis answered in an unknown way: {line[:40]!r}")
+            return None if rest == "-1" else [self._read_response() for _ in range(int(rest))]
+        raise RedisError(f"unexpected response from Redis: {line[:40]!r}")
 
-    def _bulk(self, size: int) -> str:
+    def _read_bulk(self, size: int) -> str:
         data = self._file.read(size + 2)
         if len(data) < size + 2:
             raise RedisError("Redis closed the connection")
@@ -93,13 +92,13 @@ class Redis:
 
 
 class Handler(BaseHTTPRequestHandler):
-    """`/` shows and takes entries; `/health` says whether Redis answers."""
+    """The request handler for the guestbook (`/`) and its health check (`/health`)."""
 
     timeout = 10
     server_version = "guestbook"
 
     def do_GET(self) -> None:
-        """Show the page, or the state of health."""
+        """Serves the page or the health check."""
         if self.path == "/health":
             self._guarded(self._health)
         elif self.path == "/":
@@ -108,7 +107,7 @@ class Handler(BaseHTTPRequestHandler):
             self._send(404, "text/plain", "not found\n")
 
     def do_POST(self) -> None:
-        """Take an entry."""
+        """Adds an entry."""
         length = self.headers.get("Content-Length", "")
         if self.path != "/" or not length.isdigit() or int(length) > FORM_BYTES_MAX:
             self._send(400, "text/plain", "send a form with the field entry to /\n")
@@ -156,7 +155,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def main() -> int:
-    """Serve until told to stop."""
+    """Serves requests until SIGTERM."""
     server = ThreadingHTTPServer(("", PORT), Handler)
     server.daemon_threads = True
     # shutdown() waits for the loop to end, so it cannot be called from a handler that interrupts this loop.

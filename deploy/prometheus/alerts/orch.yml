@@ -1,4 +1,4 @@
-# Alerts. "page": somebody should look now; "ticket": somebody should look today.
+# Severity "page" needs immediate attention. Severity "ticket" needs attention within a day.
 groups:
   - name: orch-cluster
     rules:
@@ -8,21 +8,21 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No metrics from the manager at {{ $labels.instance }}"
-          action: "On that host: orch cluster info, and the log of orchd. Containers go on running without it."
+          action: "Check orch cluster info and the orchd log on that host. Containers keep running without it."
       - alert: OrchNoLeader
         expr: max(orch_raft_has_leader) == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "The managers have no leader: nothing can be deployed or healed"
-          action: "Check which managers run: orch node ls. A majority of them must be up."
+          summary: "The managers have no leader, so deploys and rescheduling are blocked"
+          action: "Check which managers are running: orch --stale node ls. A majority of them must be up."
       - alert: OrchNodeDown
         expr: max by (node) (orch_node_state{state="down"}) == 1
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "Node {{ $labels.node }} is down"
-          action: "Its tasks are replaced elsewhere where they fit. Check the host, then: orch node inspect {{ $labels.node }}"
+          action: "Its tasks are rescheduled if other nodes have capacity. Check the host, then run orch node inspect {{ $labels.node }}"
       - alert: OrchNodeUnhealthy
         expr: max by (node) (orch_node_state{state="unhealthy"}) == 1
         for: 5m
@@ -35,8 +35,8 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "One write in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
-          action: "The disk below the manager's state folder is slow or busy: give it a faster one, or fewer neighbours."
+          summary: "The p99 write latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          action: "Move the manager's state directory to a faster disk, or reduce other I/O on it."
   - name: orch-services
     rules:
       - alert: OrchServiceBelowDesired
@@ -44,8 +44,8 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "Service {{ $labels.service }} misses {{ $value }} replicas"
-          action: "Why: orch service ps {{ $labels.service }}"
+          summary: "Service {{ $labels.service }} is missing {{ $value }} replicas"
+          action: "Find the cause with orch service ps {{ $labels.service }}"
       - alert: OrchJobFailed
         expr: max by (stack, service) (orch_job_slots{state="failed"}) > 0
         for: 1m
@@ -58,13 +58,13 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Tasks of {{ $labels.service }} failed {{ $value | humanize }} times in ten minutes"
-          action: "Look at: orch service logs --tail 50 {{ $labels.service }}"
+          action: "Check orch service logs --tail 50 {{ $labels.service }}"
       - alert: OrchTaskPending
         expr: max(orch_task_pending_seconds_max) > 300
         labels: {severity: ticket}
         annotations:
           summary: "A task has been waiting for a node for {{ $value | humanizeDuration }}"
-          action: "The reason stands in the ERROR column of: orch ps --filter desired-state=running"
+          action: "Read the ERROR column of orch ps --filter desired-state=running"
   - name: orch-node
     rules:
       - alert: OrchNodeNotScraped
@@ -73,21 +73,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "No metrics from the node at {{ $labels.instance }}"
-          action: "Check that orchd runs there; its containers do not depend on it."
+          action: "Check that orchd is running on that host; its containers do not depend on it."
       - alert: OrchAgentWithoutSession
         expr: orch_agent_session_connected == 0
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "The node at {{ $labels.instance }} has no session with a manager"
-          action: "It keeps its containers running but gets no new ones. Check the managers and the way to them."
+          action: "It keeps its containers running but gets no new ones. Check the managers and the network path to them."
       - alert: OrchCertificateNotRenewed
         expr: orch_certificate_expiry_timestamp_seconds - time() < 10 * 86400
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "The certificate of the node at {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          action: "It should have been renewed long ago. orchd's log there says why not; once expired, the node joins again."
+          summary: "The certificate of the node at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: "Check the orchd log for renewal errors. If the certificate expires, the node must rejoin."
       - alert: OrchContainerOutOfMemory
         # The alert outlives the container, but not its service.
         expr: >-
@@ -107,11 +107,11 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.name }} is held back by its CPU limit in {{ $value | humanizePercentage }} of periods"
+          summary: "{{ $labels.name }} is throttled by its CPU limit in {{ $value | humanizePercentage }} of periods"
           action: "Raise deploy.resources.limits.cpus of its service."
       - alert: OrchKernelDriftRepeats
         expr: sum by (instance, kind) (increase(orch_agent_reconcile_drift_total[30m])) > 10
         labels: {severity: ticket}
         annotations:
-          summary: "orch repairs {{ $labels.kind }} on {{ $labels.instance }} again and again"
-          action: "Something else on that host changes orch's links, routes or rules: find it, or exempt them from it."
+          summary: "orch keeps repairing {{ $labels.kind }} on {{ $labels.instance }}"
+          action: "Find the program that changes orch's interfaces, routes or rules, and configure it to ignore them."

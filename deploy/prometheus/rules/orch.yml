@@ -1,5 +1,5 @@
-# Recording rules: what dashboards and alerts ask for again and again.
-# Several managers report the same cluster, so max() over managers counts each thing once.
+# Recording rules shared by dashboards and alerts.
+# Several managers report the same cluster, so max() over managers avoids double counting.
 groups:
   - name: orch-services
     rules:

@@ -4,7 +4,7 @@ rule_files:
   - ../alerts/orch.yml
 evaluation_interval: 30s
 tests:
-  - name: a service that misses replicas for five minutes is told, one that was short for a moment is not
+  - name: missing replicas raise an alert only after five minutes
     interval: 30s
     input_series:
       - series: 'orch_service_replicas_desired{stack="shop", service="shop_web", instance="m1"}'
@@ -21,8 +21,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, stack: shop, service: shop_web}
             exp_annotations:
-              summary: "Service shop_web misses 1 replicas"
-              action: "Why: orch service ps shop_web"
+              summary: "Service shop_web is missing 1 replicas"
+              action: "Find the cause with orch service ps shop_web"
   - name: a permanently failed job alerts, a completed one does not
     interval: 30s
     input_series:
@@ -40,7 +40,7 @@ tests:
             exp_annotations:
               summary: "Job s_a has failed permanently"
               action: "Read orch logs s_a, then run it again: orch service restart s_a"
-  - name: the same cluster seen by three managers is one alert
+  - name: reports from three managers raise one alert
     interval: 30s
     input_series:
       - series: 'orch_node_state{node="n2", state="down", instance="m1"}'
@@ -56,7 +56,7 @@ tests:
           - exp_labels: {severity: page, node: n2}
             exp_annotations:
               summary: "Node n2 is down"
-              action: "Its tasks are replaced elsewhere where they fit. Check the host, then: orch node inspect n2"
+              action: "Its tasks are rescheduled if other nodes have capacity. Check the host, then run orch node inspect n2"
   - name: a node that stays unhealthy raises an alert
     interval: 30s
     input_series:
@@ -85,7 +85,7 @@ tests:
         exp_samples:
           - labels: "{}"
             value: 1
-  - name: the alerts of a service end when it is removed
+  - name: a service's alerts resolve when it is removed
     interval: 30s
     input_series:
       - series: 'orch_service_task_failures_total{stack="s", service="s_a", reason="oom", instance="m1"}'

@@ -1,4 +1,4 @@
 #!/bin/sh
-# httpd runs this for "/": it names the task that answers, so that balancing can be seen.
+# httpd runs this for "/". It prints the task's host name to demonstrate load balancing.
 printf 'Content-Type: text/plain\r\nCache-Control: no-store\r\n\r\n'
 printf 'Hello from %s\n' "$(hostname)"
