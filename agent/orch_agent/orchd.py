@@ -244,8 +244,8 @@ class Orchd:
         except Unavailable as error:
             if manager.locked:
                 why = "the key does not open this manager's state"
-                todo = "if the other managers have a quorum, `orch cluster lock --show` prints the key there"
-                raise InvalidArgument("cannot unlock", why, todo) from error
+                advice = "if the other managers have a quorum, `orch cluster lock --show` prints the key there"
+                raise InvalidArgument("cannot unlock", why, advice) from error
             raise
 
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:

@@ -195,8 +195,8 @@ class PacketLink:
         limit_bytes = min(self._max_request_bytes, buffer_bytes)
         if len(packet) > limit_bytes:
             why = f"the request to the {self.name} process has {len(packet)} bytes and the limit is {limit_bytes} bytes"
-            todo = "raise the sysctl net.core.wmem_max" if limit_bytes == buffer_bytes else "make the service smaller"
-            raise LinkRefused("too_large", f"{why}; {todo}")
+            advice = "raise the sysctl net.core.wmem_max" if limit_bytes == buffer_bytes else "make the service smaller"
+            raise LinkRefused("too_large", f"{why}; {advice}")
         self._unsent.append(packet)
         if len(self._unsent) == 1 and not self._write():
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)

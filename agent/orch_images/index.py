@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from orch_images.errors import StoreCorrupt
-from orch_model.support.damage import report_damage
+from orch_model.support.logs import report_damage
 from orch_model.support.state_files import write_file
 
 _VERSION = 1

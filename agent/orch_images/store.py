@@ -45,7 +45,7 @@ from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS, Ar
 from orch_images.model import ConfigDocument, ImageInfo, read_config, write_config
 from orch_images.step_cache import StepCache
 from orch_model.image_scope import UNLIMITED, ImageScope
-from orch_model.support.damage import report_damage
+from orch_model.support.logs import report_damage
 from orch_model.support.state_files import write_file
 
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{4,64})\Z")

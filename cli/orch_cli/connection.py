@@ -72,16 +72,16 @@ def _read_host(text: str) -> Target:
         return Target(socket=Path(rest))
     if separator and scheme == "tcp":
         return Target(context=_context_for(rest))
-    todo = "write unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context"
+    advice = "write unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context"
     if separator:
-        raise UsageError(f"cannot use the host {text!r}", f"{scheme} is not supported", todo)
+        raise UsageError(f"cannot use the host {text!r}", f"{scheme} is not supported", advice)
     from orch_cli.contexts import DEFAULT, ContextStore
 
     if text == DEFAULT:
         return _read_host(default_host())
     contexts = ContextStore()
     if text not in contexts.names():
-        raise UsageError(f"cannot use the host {text!r}", "it is neither an address nor the name of a context", todo)
+        raise UsageError(f"cannot use the host {text!r}", "it is neither an address nor the name of a context", advice)
     return Target(context=contexts.load(text))
 
 
@@ -131,7 +131,7 @@ def daemon_socket(host: str = "") -> Path:
     return manager_socket(host).with_name(DAEMON_SOCKET)
 
 
-def check_socket(path: Path, who: str, todo: str) -> None:
+def check_socket(path: Path, who: str, advice: str) -> None:
     """Whether somebody listens: quicker, and clearer when not, than a channel's own attempt.
 
     Raises:
@@ -142,17 +142,19 @@ def check_socket(path: Path, who: str, todo: str) -> None:
     try:
         probe.connect(str(path))
     except FileNotFoundError as error:
-        raise CliError(f"cannot reach {who}", f"there is no socket {path}", todo) from error
+        raise CliError(f"cannot reach {who}", f"there is no socket {path}", advice) from error
     except PermissionError as error:
         why = f"you may not use the socket {path}"
         raise CliError(f"cannot reach {who}", why, "run it as root, or join the group orch") from error
     except OSError as error:
-        raise CliError(f"cannot reach {who}", f"nobody listens on {path} ({error.strerror or error})", todo) from error
+        raise CliError(
+            f"cannot reach {who}", f"nobody listens on {path} ({error.strerror or error})", advice
+        ) from error
     finally:
         probe.close()
 
 
-_MANAGER_TODO: Final = (
+_MANAGER_ADVICE: Final = (
     "is orchd running, and this node a manager? `orch cluster init` makes a cluster, `orch playground up` one to try; "
     "--host or ORCH_HOST point elsewhere"
 )
@@ -161,7 +163,7 @@ _MANAGER_TODO: Final = (
 async def _check_manager_socket(path: Path) -> None:
     """Raises `CliError` if no manager listens, with the daemon's explanation if the daemon answers."""
     try:
-        check_socket(path, "the manager", _MANAGER_TODO)
+        check_socket(path, "the manager", _MANAGER_ADVICE)
     except CliError as error:
         if path.name != Path(own_socket()).name or not os.access(path.with_name(DAEMON_SOCKET), os.W_OK):
             raise

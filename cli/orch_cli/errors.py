@@ -24,20 +24,20 @@ class CliError(Exception):
     Args:
         what: what failed.
         why: the reason; may be empty where ``what`` says it all.
-        todo: what to do next.
+        advice: what to do next.
         status: the exit status of the process.
     """
 
-    def __init__(self, what: str, why: str = "", todo: str = "", *, status: int = EXIT_ERROR) -> None:
+    def __init__(self, what: str, why: str = "", advice: str = "", *, status: int = EXIT_ERROR) -> None:
         super().__init__(what)
-        self.what, self.why, self.todo, self.status = what, why, todo, status
+        self.what, self.why, self.advice, self.status = what, why, advice, status
 
 
 class UsageError(CliError):
     """Raised when the command line cannot be understood."""
 
 
-def format_error(what: str, why: str = "", todo: str = "") -> str:
+def format_error(what: str, why: str = "", advice: str = "") -> str:
     """The message as people see it: what and why on the first line, what to do on the second."""
     first = f"orch: {what}: {why}" if why else f"orch: {what}"
-    return f"{first}\n      {todo}" if todo else first
+    return f"{first}\n      {advice}" if advice else first

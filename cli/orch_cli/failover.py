@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import grpc.aio
 
-from orch_model.node_requests import READ_ONLY_CALLS
+from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
 from orch_proto.control_pb2_grpc import ControlStub
@@ -32,7 +32,7 @@ _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
 _READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus", "AuditLog"})
 _NO_ANSWER: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-_TODO: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
+_ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
 
 
 class ContactLost(Unavailable):
@@ -44,7 +44,7 @@ class ContactLost(Unavailable):
     """
 
     def __init__(self, manager: str, why: str) -> None:
-        super().__init__(f"lost contact with the manager at {manager}", why, _TODO)
+        super().__init__(f"lost contact with the manager at {manager}", why, _ADVICE)
 
 
 def probe_request(*, stale: bool = False) -> ListRequest:
@@ -95,8 +95,8 @@ class _Watchdog:
                 raise
             if never_connected(details):
                 why = details.rpartition(": ")[2]
-                todo = "check the manager, the network and the firewall; orch context inspect shows the addresses"
-                raise Unavailable(f"cannot reach the manager at {self._manager}", why, todo) from error
+                advice = "check the manager, the network and the firewall; orch context inspect shows the addresses"
+                raise Unavailable(f"cannot reach the manager at {self._manager}", why, advice) from error
             raise ContactLost(self._manager, "the connection was closed") from error
         finally:
             watching.cancel()
@@ -184,8 +184,8 @@ class FailoverChannel:
             except ContactLost as error:
                 if is_read:
                     raise
-                todo = "the change may have been made: check the state before repeating the command"
-                raise OutcomeUnknown(error.what, error.why, todo) from error
+                advice = "the change may have been made: check the state before repeating the command"
+                raise OutcomeUnknown(error.what, error.why, advice) from error
 
         async def invoke(request: Any, **options: Any) -> Any:
             if self._failed:

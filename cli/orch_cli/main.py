@@ -59,7 +59,7 @@ def report(error: Exception) -> int:
     """Prints an error in three parts; returns the exit status that it calls for."""
     _debug()
     if isinstance(error, CliError):
-        print(format_error(error.what, error.why, error.todo), file=sys.stderr)
+        print(format_error(error.what, error.why, error.advice), file=sys.stderr)
         return error.status
     from orch_compose.syntax.report import ComposeError
 
@@ -74,7 +74,7 @@ def report(error: Exception) -> int:
         from orch_rpc.errors import OrchError
 
         if isinstance(error, OrchError):
-            print(format_error(error.what, error.why, error.todo), file=sys.stderr)
+            print(format_error(error.what, error.why, error.advice), file=sys.stderr)
             return EXIT_ERROR
     if isinstance(error, OSError):
         print(format_error("the system refused", str(error)), file=sys.stderr)

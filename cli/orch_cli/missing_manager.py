@@ -10,13 +10,13 @@ from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 def missing_manager_error(info: daemon_pb2.NodeInfoResponse) -> CliError:
     """The cause and the next step, given what the daemon reports about its node."""
     if info.state == daemon_pb2.MEMBERSHIP_STATE_LOCKED:
-        why, todo = "it is locked", "run `orch cluster unlock` on this node"
+        why, advice = "it is locked", "run `orch cluster unlock` on this node"
     elif info.state == daemon_pb2.MEMBERSHIP_STATE_ERROR:
-        why, todo = "this node reports an error", "read it with `orch node info`"
+        why, advice = "this node reports an error", "read it with `orch node info`"
     elif info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
-        why, todo = "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
+        why, advice = "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
     elif info.role == NODE_ROLE_WORKER:
-        why, todo = "this node is a worker", "run the command on a manager, or select one with --host or a context"
+        why, advice = "this node is a worker", "run the command on a manager, or select one with --host or a context"
     else:
-        why, todo = "it is not listening yet", "try again shortly; `orch node info` shows its state"
-    return CliError("cannot reach the manager", why, todo)
+        why, advice = "it is not listening yet", "try again shortly; `orch node info` shows its state"
+    return CliError("cannot reach the manager", why, advice)

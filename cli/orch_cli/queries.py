@@ -104,7 +104,7 @@ async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[No
         try:
             await work(reference)
         except OrchError as error:
-            print(format_error(error.what, error.why, error.todo), file=sys.stderr)
+            print(format_error(error.what, error.why, error.advice), file=sys.stderr)
             status = EXIT_ERROR
     return status
 

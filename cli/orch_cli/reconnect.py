@@ -46,7 +46,7 @@ class Outage:
     def failure(self) -> Unavailable:
         """The error for a command that gives up."""
         why = f"{self.cause.why}, and reconnecting failed for {time.monotonic() - self._started_s:.0f} s"
-        return Unavailable(self.cause.what, f"{why}; the current state is unknown", self.cause.todo)
+        return Unavailable(self.cause.what, f"{why}; the current state is unknown", self.cause.advice)
 
     async def pause(self) -> None:
         """Waits before the next attempt.

@@ -14,8 +14,7 @@ from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
 from orch_model import volume_drivers
-from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, HOST, NONE
-from orch_model.network.options import ENCRYPTED_OPTION, MTU_OPTION
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, ENCRYPTED_OPTION, HOST, MTU_OPTION, NONE
 from orch_model.templates import files
 from orch_model.templates.placeholders import fill_in
 from orch_model.volume_drivers import VOLUME_NAME

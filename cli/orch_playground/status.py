@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from orch_model.node_status import node_status
+from orch_model.nodes import node_status
 from orch_playground import cluster, daemon, delays, faults, partition, record
 from orch_playground.layout import NodePlace
 from orch_playground.record import PlaygroundRecord

@@ -44,7 +44,7 @@ def translate_errors(what: str) -> Iterator[None]:
     except raft_errors.NotLeader as error:
         raise NotLeading(what) from error
     except raft_errors.ReadUnconfirmed as error:
-        todo = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
-        raise errors.Unavailable(what, "no leader confirmed that it would be current", todo) from error
+        advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
+        raise errors.Unavailable(what, "no leader confirmed that it would be current", advice) from error
     except raft_errors.RaftError as error:
         raise errors.Unavailable(what, str(error), "look at the manager's log") from error

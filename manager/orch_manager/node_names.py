@@ -33,8 +33,8 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
         if other.id == node_id:
             continue
         if folded in (other.description.hostname.casefold(), other.spec.annotations.name.casefold()):
-            todo = f"if this host replaces that node, run `orch node rm --force {other.id}` on a manager first; "
-            raise PermissionDenied(what, f"host name {name} belongs to node {other.id}", f"{todo}or {other_name}")
+            advice = f"if this host replaces that node, run `orch node rm --force {other.id}` on a manager first; "
+            raise PermissionDenied(what, f"host name {name} belongs to node {other.id}", f"{advice}or {other_name}")
         if name != node_id and len(name) >= _SHORTEST_ID_PREFIX and other.id.startswith(folded):
             raise PermissionDenied(what, f"host name {name} can be mistaken for the id of another node", other_name)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from orch_manager.store.tables import StoreReader
+from orch_model.stack_prefix import prefix_covers
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Service, Stack, Task
 from orch_proto.specs_pb2 import Quota, TaskSpec
-from orch_proto.stack_prefix import prefix_covers
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from orch_model.registries import DEFAULT_REGISTRY
-from orch_proto.stack_prefix import covered_stacks, prefix_covers
+from orch_model.stack_prefix import covered_stacks, prefix_covers
 
 
 def repository_of(reference: str) -> str:

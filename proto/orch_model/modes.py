@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UpdateConfig
 
 #: The fields of ``ServiceMode`` that make a service a job.
 JOB_MODES = ("replicated_job", "global_job")
@@ -42,3 +44,8 @@ def concurrent_tasks(spec: ServiceSpec) -> int:
         return spec.mode.replicated.replicas
     job = spec.mode.replicated_job
     return min(job.max_concurrent or job.total_completions, job.total_completions)
+
+
+def monitor_ms(config: UpdateConfig) -> int:
+    """Returns how long a new task is monitored for failure (Compose: ``update_config.monitor``), in milliseconds."""
+    return config.monitor_ms if config.HasField("monitor_ms") else defaults.UPDATE_MONITOR_MS

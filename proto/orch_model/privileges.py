@@ -61,7 +61,7 @@ _PLAIN: Final = frozenset(
     ]
 )
 #: All policies, for people.
-POLICY_WORDS: Final = ", ".join(
+KNOWN_PRIVILEGES: Final = ", ".join(
     [
         PRIVILEGED,
         *sorted(_PLAIN - {PRIVILEGED}),
@@ -77,12 +77,14 @@ _UNSAFE_DISK_OPTIONS: Final = (
 )  # fmt: skip
 
 
-def wanted_by_task(task: Task) -> tuple[str, ...]:
+def required_by_task(task: Task) -> tuple[str, ...]:
     """Returns the privileges that a task's container and networks need."""
-    return wanted(task.spec.container, (need for attachment in task.networks for need in attachment.needs))
+    return required_by_container(
+        task.spec.container, (need for attachment in task.networks for need in attachment.needs)
+    )
 
 
-def wanted(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
+def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
     """What a container on networks with these needs asks for, each once, in order."""
     words = [need for need in network_needs if need in _OF_NETWORKS]
     if container.privileges.privileged:
@@ -105,11 +107,11 @@ def wanted(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple
         if mount.type == MountType.MOUNT_TYPE_BIND
     ]
     for file_system in filter(None, map(file_system_of, container.mounts)):
-        words += needed_to_mount(file_system)
+        words += required_to_mount(file_system)
     return tuple(dict.fromkeys(words))
 
 
-def needed_to_mount(file_system: FileSystem) -> list[str]:
+def required_to_mount(file_system: FileSystem) -> list[str]:
     """Returns the policies that a volume's file system needs.
 
     Types that are not known to be safe need ``privileged``: overlay, proc, devtmpfs and others expose the node.
@@ -135,13 +137,13 @@ def bind_privilege(source: str, *, read_only: bool) -> str:
     return (BIND_READ_ONLY if read_only else BIND) + normal_path(source)
 
 
-def check_policy(word: str) -> str:
+def privilege_problem(word: str) -> str:
     """Why a word is no policy; empty when it is one."""
     if word in _PLAIN or (word.startswith(CAPABILITY) and word.removeprefix(CAPABILITY) in _LEADING_OUT):
         return ""
     if split_path(word)[1].startswith("/") and word.isprintable():
         return ""
-    return f"{word!r} is not a valid privilege; known: {POLICY_WORDS}"
+    return f"{word!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"
 
 
 def split_path(word: str) -> tuple[str, str]:

@@ -1509,7 +1509,7 @@ class CallNodesRequest(_message.Message):
 Global___CallNodesRequest: _TypeAlias = CallNodesRequest  # noqa: Y015
 
 @_typing.final
-class NodeAnswer(_message.Message):
+class NodeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
@@ -1532,7 +1532,7 @@ class NodeAnswer(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___NodeAnswer: _TypeAlias = NodeAnswer  # noqa: Y015
+Global___NodeResponse: _TypeAlias = NodeResponse  # noqa: Y015
 
 @_typing.final
 class CallNodesResponse(_message.Message):
@@ -1540,11 +1540,11 @@ class CallNodesResponse(_message.Message):
 
     ANSWERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeAnswer]: ...
+    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeResponse]: ...
     def __init__(
         self,
         *,
-        answers: _abc.Iterable[Global___NodeAnswer] | None = ...,
+        answers: _abc.Iterable[Global___NodeResponse] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...

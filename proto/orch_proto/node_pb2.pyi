@@ -824,7 +824,7 @@ class NetworkExamineCall(_message.Message):
 Global___NetworkExamineCall: _TypeAlias = NetworkExamineCall  # noqa: Y015
 
 @_typing.final
-class NodeComplaint(_message.Message):
+class NodeFinding(_message.Message):
     """Something that is wrong on a node, in words: what fails, why, what to do."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -832,13 +832,13 @@ class NodeComplaint(_message.Message):
     SUBJECT_FIELD_NUMBER: _builtins.int
     WHAT_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
-    TODO_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     """"firewall", "resolver", "names", "size", "overlay", "encryption", "network" """
     what: _builtins.str
     why: _builtins.str
-    todo: _builtins.str
+    advice: _builtins.str
     note: _builtins.bool
     """Nothing fails by it now."""
     def __init__(
@@ -847,16 +847,16 @@ class NodeComplaint(_message.Message):
         subject: _builtins.str = ...,
         what: _builtins.str = ...,
         why: _builtins.str = ...,
-        todo: _builtins.str = ...,
+        advice: _builtins.str = ...,
         note: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["note", b"note", "subject", b"subject", "todo", b"todo", "what", b"what", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "note", b"note", "subject", b"subject", "what", b"what", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___NodeComplaint: _TypeAlias = NodeComplaint  # noqa: Y015
+Global___NodeFinding: _TypeAlias = NodeFinding  # noqa: Y015
 
 @_typing.final
 class PeerProbe(_message.Message):
@@ -928,7 +928,7 @@ class NetworkExamineResult(_message.Message):
     overlay_mtu_bytes: _builtins.int
     """Of networks that name none."""
     @_builtins.property
-    def complaints(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeComplaint]: ...
+    def complaints(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFinding]: ...
     @_builtins.property
     def probes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProbe]: ...
     def __init__(
@@ -939,7 +939,7 @@ class NetworkExamineResult(_message.Message):
         driver: _builtins.str = ...,
         mtu_bytes: _builtins.int = ...,
         overlay_mtu_bytes: _builtins.int = ...,
-        complaints: _abc.Iterable[Global___NodeComplaint] | None = ...,
+        complaints: _abc.Iterable[Global___NodeFinding] | None = ...,
         probes: _abc.Iterable[Global___PeerProbe] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015

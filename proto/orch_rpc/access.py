@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import Flag, auto
 from typing import Any, Final
 
-from orch_model.node_requests import READ_ONLY_CALLS
+from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.callers import Caller, CallerKind, UserRole
@@ -277,7 +277,7 @@ RULES: Final[Mapping[str, AccessRule]] = {
 }
 
 
-def who_may(callers: Callers) -> str:
+def describe_allowed_callers(callers: Callers) -> str:
     """A set in words: "admin, deploy"."""
     names = {
         Callers.ADMIN: "users with the role admin",

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
 
@@ -53,18 +53,20 @@ def parse_address(text: str, what: str = "the address of a manager") -> Address:
     Raises:
         InvalidArgument: it is no address.
     """
-    todo = f"write HOST or HOST:PORT, as in 10.0.0.5:{defaults.MANAGER_PORT}"
+    advice = f"write HOST or HOST:PORT, as in 10.0.0.5:{defaults.MANAGER_PORT}"
     if len(text) > _LONGEST or not text.isprintable():
-        raise InvalidArgument(f"cannot use {what}", "it is too long, or has characters that do not belong there", todo)
+        raise InvalidArgument(
+            f"cannot use {what}", "it is too long, or has characters that do not belong there", advice
+        )
     host, port = _split(text)
     if not _is_host(host):
-        raise InvalidArgument(f"cannot use {what} {text!r}", "it names no host", todo)
+        raise InvalidArgument(f"cannot use {what} {text!r}", "it names no host", advice)
     if not port:
         return Address(host)
     number = int(port) if is_decimal(port) else 0
     if not 0 < number <= _LAST_PORT - defaults.JOIN_PORT_OFFSET:
         why = f"{port!r} is no port between 1 and {_LAST_PORT - defaults.JOIN_PORT_OFFSET}"
-        raise InvalidArgument(f"cannot use {what} {text!r}", why, todo)
+        raise InvalidArgument(f"cannot use {what} {text!r}", why, advice)
     return Address(host, number)
 
 

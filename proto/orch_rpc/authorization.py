@@ -19,7 +19,7 @@ import grpc
 import grpc.aio
 
 from orch_proto.node_pb2 import RelayOutput
-from orch_rpc.access import RULES, AccessRule, Callers, set_of, who_may
+from orch_rpc.access import RULES, AccessRule, Callers, describe_allowed_callers, set_of
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, caller_of, peer_of
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
@@ -165,7 +165,9 @@ async def _hear_out(requests: AsyncIterator[Any]) -> None:
 
 def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
     if not set_of(caller) & allowed:
-        raise PermissionDenied(f"cannot answer {what}", f"{caller} may not do this", f"who may: {who_may(allowed)}")
+        raise PermissionDenied(
+            f"cannot answer {what}", f"{caller} may not do this", f"who may: {describe_allowed_callers(allowed)}"
+        )
 
 
 class _CheckedStream:
@@ -313,8 +315,8 @@ class _Guard:
             )
         for node_id in filter(None, (caller.id if caller.is_node else "", caller.forwarded_by)):
             if policy.is_removed(node_id):
-                todo = "to take it back, on that host: orch cluster leave, then join with a token"
-                raise Unauthenticated(what, f"node {node_id} was removed from the cluster", todo)
+                advice = "to take it back, on that host: orch cluster leave, then join with a token"
+                raise Unauthenticated(what, f"node {node_id} was removed from the cluster", advice)
         manager_id = caller.forwarded_by or (caller.id if caller.kind is CallerKind.MANAGER else "")
         if manager_id and not self._method.startswith("Raft/") and policy.is_demoted(manager_id):
             # Nothing was done: who asked through it asks another one.

@@ -17,7 +17,7 @@ MARK: Final = b"orch backup 1\n"
 FORMAT: Final = 1
 _LENGTH: Final = struct.Struct(">I")
 _LONGEST_PART: Final = 2 * 1024 * 1024
-_TODO: Final = "name a whole file that orch cluster backup made"
+_ADVICE: Final = "name a whole file that orch cluster backup made"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,4 +90,4 @@ def _next_part(stream: BinaryIO) -> control.BackupPart:
 
 
 def _unusable(why: str) -> InvalidArgument:
-    return InvalidArgument("cannot use the backup", why, _TODO)
+    return InvalidArgument("cannot use the backup", why, _ADVICE)

@@ -69,7 +69,7 @@ class Subject:
 
 
 @dataclass(frozen=True, slots=True)
-class CertificateFacts:
+class CertificateInfo:
     """What a certificate says."""
 
     #: Whom it is for.
@@ -124,7 +124,7 @@ def check_key_matches(certificate_pem: bytes, key_pem: bytes) -> None:
         )
 
 
-def request_is_by_holder_of(request_pem: bytes, certificate_pem: bytes) -> bool:
+def request_matches_certificate(request_pem: bytes, certificate_pem: bytes) -> bool:
     """True when the request was signed with the certificate's own key: its holder asks for the next one."""
     return _public_bytes(_load_request(request_pem).public_key()) == _public_bytes(parse(certificate_pem).public_key())
 
@@ -171,7 +171,7 @@ class Authority:
 
     @property
     def key_id(self) -> str:
-        """Identifier of the signing key, as in `CertificateFacts.issuer_key_id`."""
+        """Identifier of the signing key, as in `CertificateInfo.issuer_key_id`."""
         return _key_id(_load_key(self.key_pem).public_key())
 
     def issue(self, request_pem: bytes, subject: Subject, *, lifetime_ms: int, now_unix_ms: int) -> bytes:
@@ -348,7 +348,7 @@ def parse_all(bundle_pem: bytes) -> list[x509.Certificate]:
     return found
 
 
-def facts(certificate_pem: bytes) -> CertificateFacts:
+def facts(certificate_pem: bytes) -> CertificateInfo:
     """What a certificate (the first of a chain) says of its holder.
 
     Raises:
@@ -366,7 +366,7 @@ def facts(certificate_pem: bytes) -> CertificateFacts:
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
     except (*_MALFORMED, x509.ExtensionNotFound) as error:
         raise InvalidArgument(what, "it is none that an orch cluster issues") from error
-    return CertificateFacts(
+    return CertificateInfo(
         subject=subject,
         not_before_unix_ms=_unix_ms(certificate.not_valid_before_utc),
         not_after_unix_ms=_unix_ms(certificate.not_valid_after_utc),

@@ -34,21 +34,21 @@ class OrchError(Exception):
     Args:
         what: what failed: "cannot deploy stack shop".
         why: the reason: "port 80/tcp is published by service blog_web".
-        todo: what to do next; may be empty where nothing can be done.
+        advice: what to do next; may be empty where nothing can be done.
     """
 
     code: ClassVar[grpc.StatusCode] = grpc.StatusCode.INTERNAL
 
-    def __init__(self, what: str, why: str = "", todo: str = "") -> None:
+    def __init__(self, what: str, why: str = "", advice: str = "") -> None:
         self.what = what
         self.why = why
-        self.todo = todo
+        self.advice = advice
         sentence = f"{what}: {why}" if why else what
-        super().__init__(f"{sentence}; {todo}" if todo else sentence)
+        super().__init__(f"{sentence}; {advice}" if advice else sentence)
 
     def to_details(self) -> str:
         """The three parts as one text, a line each: what a gRPC status carries."""
-        return "\n".join(" ".join(part.split("\n")) for part in (self.what, self.why, self.todo)).rstrip("\n")
+        return "\n".join(" ".join(part.split("\n")) for part in (self.what, self.why, self.advice)).rstrip("\n")
 
 
 class InvalidArgument(OrchError):
@@ -154,8 +154,8 @@ _BY_NAME: Final = {kind.code.name: kind for kind in _CLASSES}
 
 def _from_parts(kind: type[OrchError], details: str) -> OrchError:
     what, _, rest = details.partition("\n")
-    why, _, todo = rest.partition("\n")
-    return kind(what, why, todo)
+    why, _, advice = rest.partition("\n")
+    return kind(what, why, advice)
 
 
 def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> OrchError:

@@ -18,10 +18,10 @@ from typing import Final
 
 from orch_model.support.state_files import remove_file, sync_directory, write_file
 from orch_rpc import certificates
-from orch_rpc.certificates import CertificateFacts, CertificateRole
+from orch_rpc.certificates import CertificateInfo, CertificateRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 
-FOLDER_NAME: Final = "certificates"
+DIRECTORY_NAME: Final = "certificates"
 _CERTIFICATE: Final = "node.crt"
 _KEY: Final = "node.key"
 _ROOTS: Final = "root.crt"
@@ -57,7 +57,7 @@ class Identity:
     #: The roots that are trusted, one or several.
     roots_pem: bytes
     #: What the certificate says.
-    facts: CertificateFacts = field(init=False)
+    facts: CertificateInfo = field(init=False)
 
     def __post_init__(self) -> None:
         certificates.check_key_matches(self.certificate_pem, self.key_pem)
@@ -114,7 +114,7 @@ class IdentityStore:
     """
 
     def __init__(self, state_dir: Path) -> None:
-        self._link = state_dir / FOLDER_NAME
+        self._link = state_dir / DIRECTORY_NAME
 
     @property
     def folder(self) -> Path:
@@ -167,7 +167,7 @@ class IdentityStore:
         """
         self.generation()  # refuses when something else is in the way
         parent = self._link.parent
-        folder = parent / f"{FOLDER_NAME}-{secrets.token_hex(8)}"
+        folder = parent / f"{DIRECTORY_NAME}-{secrets.token_hex(8)}"
         aside = parent / f"{folder.name}.link"
         folder.mkdir(mode=0o700)
         try:
@@ -190,7 +190,7 @@ class IdentityStore:
 
     def _remove_others(self, *, keep: str) -> None:
         """Removes folders that nothing points to; what a killed writer left too."""
-        for folder in self._link.parent.glob(f"{FOLDER_NAME}-*"):
+        for folder in self._link.parent.glob(f"{DIRECTORY_NAME}-*"):
             if folder.is_symlink():
                 folder.unlink(missing_ok=True)
             elif folder.name != keep:

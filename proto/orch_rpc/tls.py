@@ -229,7 +229,7 @@ def _shown_certificate(address: Address, what: str) -> str:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    todo = f"check the address and the firewall: those who join come to port {address.port}"
+    advice = f"check the address and the firewall: those who join come to port {address.port}"
     try:
         with (
             socket.create_connection((address.host, address.port), timeout=_CONNECT_TIMEOUT_S) as connection,
@@ -237,11 +237,11 @@ def _shown_certificate(address: Address, what: str) -> str:
         ):
             shown = encrypted.getpeercert(binary_form=True)
     except ssl.SSLError as error:
-        raise Unavailable(what, f"what answers there does not speak TLS 1.3 ({error.reason})", todo) from error
+        raise Unavailable(what, f"what answers there does not speak TLS 1.3 ({error.reason})", advice) from error
     except TimeoutError as error:
-        raise Unavailable(what, f"nobody answered within {_CONNECT_TIMEOUT_S:g} s", todo) from error
+        raise Unavailable(what, f"nobody answered within {_CONNECT_TIMEOUT_S:g} s", advice) from error
     except OSError as error:
-        raise Unavailable(what, error.strerror or str(error), todo) from error
+        raise Unavailable(what, error.strerror or str(error), advice) from error
     if shown is None:
-        raise Unavailable(what, "it shows no certificate", todo)
+        raise Unavailable(what, "it shows no certificate", advice)
     return ssl.DER_cert_to_PEM_cert(shown)

@@ -255,7 +255,7 @@ TARGETS = {
         file_patterns.PatternError,
         [b"**/a*b\n!a/[^b-d]?\n/a/**/\\*\n# c"],
     ),
-    "build-frame": Target(session.parsed, session.SessionBroken, [b'[{"a": [1, 2.5, "b\\n", null]}]']),
+    "build-frame": Target(session.parse_json, session.SessionBroken, [b'[{"a": [1, 2.5, "b\\n", null]}]']),
     "git-url": Target(
         text(git_checkout.parse),
         git_checkout.GitError,

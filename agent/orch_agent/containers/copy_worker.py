@@ -23,7 +23,7 @@ from typing import IO, Any, BinaryIO
 
 from orch_agent.containers import attributes
 from orch_agent.id_ranges import IdShift
-from orch_model.copy_names import base_name
+from orch_model.support.text import base_name
 from orch_runtime.errors import KernelError
 from orch_runtime.kernel.mounts import filesystem_magic, open_in_root
 

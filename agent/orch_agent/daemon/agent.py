@@ -350,7 +350,7 @@ class Agent:
         self.managers_changed(opened.managers)
         self._events.node_changed(opened.node)
 
-    def let_go(self, told: dispatcher.LetGo) -> None:
+    def let_go(self, told: dispatcher.TrafficDrained) -> None:
         """Some tasks may be stopped."""
         self.worker.let_go(told)
 

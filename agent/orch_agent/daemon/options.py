@@ -44,7 +44,7 @@ class DaemonOptions:
 
 
 def _policy(word: str) -> str:
-    why = privileges.check_policy(word)
+    why = privileges.privilege_problem(word)
     if why:
         raise argparse.ArgumentTypeError(why)
     return word
@@ -65,7 +65,7 @@ def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
     """
     words = environment.get(ALLOW_VARIABLE, "").split()
     for word in words:
-        if why := privileges.check_policy(word):
+        if why := privileges.privilege_problem(word):
             sys.exit(f"orchd: {ALLOW_VARIABLE}: {why}")
     return words
 
@@ -98,7 +98,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         default=allowed_by_environment(os.environ),
         type=_policy,
         metavar="POLICY",
-        help=f"what containers may have beyond their walls: {privileges.POLICY_WORDS}; may be repeated; else what "
+        help=f"what containers may have beyond their walls: {privileges.KNOWN_PRIVILEGES}; may be repeated; else what "
         f"{ALLOW_VARIABLE} has, with spaces between",
     )
     parser.add_argument(

@@ -123,7 +123,7 @@ class NetworkDoctor:
         result.complaints.extend(complaint for complaints in found for complaint in complaints)
         return result
 
-    async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeComplaint]:
+    async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
         """Makes the network, with this node's task in it, and answers there."""
         position = _position(call, self._here.node_id)
         if self._open is not None or position is None or not self._here.data_path_address:
@@ -144,10 +144,10 @@ class NetworkDoctor:
             responder = await Responder.start(*await run_inside(namespace, listening_sockets))
         except (LinkLost, LinkRefused, KernelError, OSError) as error:
             await self._remove()
-            todo = "look into the log of orchd on that node"
+            advice = "look into the log of orchd on that node"
             return [
-                calls.NodeComplaint(
-                    subject="overlay", what="the node cannot make an overlay network", why=str(error), todo=todo
+                calls.NodeFinding(
+                    subject="overlay", what="the node cannot make an overlay network", why=str(error), advice=advice
                 )
             ]
         self._open = _Open(call.examination_id, namespace, network.mtu, responder, self._end_later())
@@ -179,11 +179,11 @@ class NetworkDoctor:
 
     # ---- the node itself -----------------------------------------------------------------------------
 
-    async def _names(self) -> list[calls.NodeComplaint]:
+    async def _names(self) -> list[calls.NodeFinding]:
         wanted = own.lookups(self._held(), self._here, self._attached(), self._namespaces)
         return await own.complaints_about_names(wanted)
 
-    async def _network_process(self, call: calls.NetworkExamineCall) -> list[calls.NodeComplaint]:
+    async def _network_process(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
         with suppress(LinkLost, LinkRefused):
             status = await self._link.call(protocol.OP_STATUS, timeout_s=2)
             return own.complaints_of_network_process(status, call.nodes, call.data_path_port)

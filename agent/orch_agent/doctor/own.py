@@ -14,7 +14,7 @@ from orch_agent.doctor.namespaces import run_inside
 from orch_agent.network import probe_packets
 from orch_agent.network.desired_state import Here, services_on_networks, spans_nodes
 from orch_agent.network.mtu import encryption_bytes, overhead_bytes
-from orch_model.network.data_path import ports_between_nodes
+from orch_model.network.addressing import data_path_ports
 from orch_network import limits
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_network.errors import KernelError
@@ -36,7 +36,7 @@ class Lookup:
     name: str
 
 
-async def complaints_about_resolvers() -> list[calls.NodeComplaint]:
+async def complaints_about_resolvers() -> list[calls.NodeFinding]:
     """Those of the node's name servers that say nothing; a problem when none answers, else a note."""
     try:
         servers = parse_resolv_conf(_RESOLV_CONF.read_text(encoding="utf-8", errors="replace"))
@@ -46,16 +46,16 @@ async def complaints_about_resolvers() -> list[calls.NodeComplaint]:
     return resolver_complaints({server: answer is not None for server, answer in zip(servers, answers, strict=True)})
 
 
-def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeComplaint]:
+def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
     """What it means that these name servers answer, or do not. Pure."""
     silent = [server for server, answers in answering.items() if not answers]
     if not answering:
         return [
-            calls.NodeComplaint(
+            calls.NodeFinding(
                 subject="resolver",
                 what="tasks resolve no names outside of the cluster",
                 why=f"{_RESOLV_CONF} names no IPv4 name server",
-                todo="add a line such as: nameserver 192.0.2.53",
+                advice="add a line such as: nameserver 192.0.2.53",
                 note=True,
             )
         ]
@@ -64,11 +64,11 @@ def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeComplai
     every = len(silent) == len(answering)
     verb = "does" if len(silent) == 1 else "do"
     return [
-        calls.NodeComplaint(
+        calls.NodeFinding(
             subject="resolver",
             what="tasks resolve no names outside of the cluster" if every else "names outside of the cluster come late",
             why=f"{' and '.join(silent)} of {_RESOLV_CONF} {verb} not answer at port 53",
-            todo="name a server that answers, or let the node reach it",
+            advice="name a server that answers, or let the node reach it",
             note=not every,
         )
     ]
@@ -92,15 +92,15 @@ def lookups(held: Holdings, here: Here, attached: Collection[str], namespaces: P
     return list(found.values())[:_LOOKUPS]
 
 
-async def complaints_about_names(wanted: Iterable[Lookup]) -> list[calls.NodeComplaint]:
+async def complaints_about_names(wanted: Iterable[Lookup]) -> list[calls.NodeFinding]:
     """The names that tasks of this node cannot resolve."""
     found = await asyncio.gather(*map(_fails, wanted))
     return [
-        calls.NodeComplaint(
+        calls.NodeFinding(
             subject="names",
             what=f"tasks in network {lookup.network} cannot resolve {lookup.name}",
             why=f"{limits.DNS_ADDRESS} does not answer them" if answer is None else "its answer has no address",
-            todo="wait half a minute for a repair and repeat; then look into the log of orchd on that node",
+            advice="wait half a minute for a repair and repeat; then look into the log of orchd on that node",
         )
         for lookup, answer in filter(None, found)
     ]
@@ -117,7 +117,7 @@ async def _fails(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None
 
 def complaints_about_sizes(
     held: Holdings, here: Here, passing_bytes: int, interface_bytes: int
-) -> list[calls.NodeComplaint]:
+) -> list[calls.NodeFinding]:
     """Networks that cannot follow what the ways to other nodes carry: somebody has set their MTU, or IPv6 needs more.
 
     Args:
@@ -126,7 +126,7 @@ def complaints_about_sizes(
         passing_bytes: the largest packet that arrives at all other nodes.
         interface_bytes: the largest that the interface here takes. What exceeds that alone is split, and arrives.
     """
-    found: list[calls.NodeComplaint] = []
+    found: list[calls.NodeFinding] = []
     if passing_bytes >= interface_bytes:
         return found
     for network in held.networks.values():
@@ -139,18 +139,18 @@ def complaints_about_sizes(
             continue
         if needed > fits:
             why = f"IPv6 needs {needed} bytes, and the way to other nodes has room for {fits}"
-            todo = f"have the way carry {needed + overhead} bytes, or make the network without IPv6"
+            advice = f"have the way carry {needed + overhead} bytes, or make the network without IPv6"
         else:
             why = f"its mtu is set to {network.spec.mtu}, and the way to other nodes has room for {fits}"
-            todo = f"make the network with mtu={fits}, or without an mtu: then it follows the way"
+            advice = f"make the network with mtu={fits}, or without an mtu: then it follows the way"
         what = f"large packets of tasks in network {network.spec.annotations.name} get lost"
-        found.append(calls.NodeComplaint(subject="size", what=what, why=why, todo=todo))
+        found.append(calls.NodeFinding(subject="size", what=what, why=why, advice=advice))
     return found
 
 
 def complaints_of_network_process(
     status: Mapping[str, Any], nodes: Iterable[calls.ExaminedNode], data_path_port: int
-) -> list[calls.NodeComplaint]:
+) -> list[calls.NodeFinding]:
     """What the network process knows: other firewalls, whether they do harm or not; nodes that it encrypts for in vain.
 
     Args:
@@ -159,16 +159,16 @@ def complaints_of_network_process(
         data_path_port: the cluster's.
     """
     names = {node.data_path_address: node.hostname for node in nodes if node.answers}
-    _, port = ports_between_nodes(data_path_port)
+    _, port = data_path_ports(data_path_port)
     return [
         *(_note("firewall", sentence) for sentence in status["firewalls"]),
         *(_note("network", sentence) for sentence in status["warnings"]),
         *(
-            calls.NodeComplaint(
+            calls.NodeFinding(
                 subject="encryption",
                 what=f"its tasks do not reach those on {names[address]} in encrypted networks",
                 why=f"no encrypted packet is answered: something drops UDP port {port}",
-                todo=f"open {port}/udp between all nodes",
+                advice=f"open {port}/udp between all nodes",
             )
             for address in status["silent_nodes"]
             if address in names
@@ -176,9 +176,9 @@ def complaints_of_network_process(
     ]
 
 
-def _note(subject: str, sentence: str) -> calls.NodeComplaint:
+def _note(subject: str, sentence: str) -> calls.NodeFinding:
     what, _, why = sentence.partition(":")
-    return calls.NodeComplaint(subject=subject, what=what, why=why.strip(), note=True)
+    return calls.NodeFinding(subject=subject, what=what, why=why.strip(), note=True)
 
 
 def driver_of(interface: str) -> str:

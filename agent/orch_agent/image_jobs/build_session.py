@@ -45,7 +45,7 @@ def serve(session: BuildSession, place: BuildEnvironment, end: Callable[[], None
         BuildError, ImageError: it cannot be built.
         SessionBroken: the client went away, or says what it may not.
     """
-    wish = Wish(session.expect(protocol.WISH))
+    wish = Wish(session.expect(protocol.REQUEST))
     store = ImageStore(place.images, sweep=False, scope=place.scope)
     contexts = BuildContextStore.of(place.images)
     client = _Client(session)
@@ -57,7 +57,7 @@ def serve(session: BuildSession, place: BuildEnvironment, end: Callable[[], None
             name: _receive(session, name, _scoped(wish.listing(name), place.scope), contexts, held)
             for name in ("", *wish.table("folders"))
         }
-        session.wait_at_most(None)
+        session.set_timeout(None)
         is_over = threading.Event()
         watching = threading.Thread(target=_watch, args=(session, agents, is_over, end), name="client", daemon=True)
         watching.start()

@@ -158,7 +158,7 @@ def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[
 def build(connection: socket.socket, place: build_service.BuildEnvironment, *, is_crowded: bool = False) -> None:
     """Build for the client at the other end."""
     session = BuildSession(connection)
-    session.wait_at_most(SILENCE_S)
+    session.set_timeout(SILENCE_S)
     try:
         if is_crowded:
             why = f"the node does {MAX_AT_ONCE} works on images already; try again when some have ended"

@@ -17,7 +17,7 @@ from typing import Final
 from orch_agent.network import probe_packets
 from orch_agent.network.desired_state import Here
 from orch_agent.network.mtu import interface_with, overhead_bytes
-from orch_model.network.data_path import port_problem, ports_between_nodes
+from orch_model.network.addressing import data_path_ports, port_problem
 from orch_model.support import logs
 from orch_network import limits
 from orch_network.errors import KernelError
@@ -58,7 +58,7 @@ def refuse_port(port: int) -> None:
     Raises:
         InvalidArgument: with the reason.
     """
-    plain, encrypted = ports_between_nodes(port)
+    plain, encrypted = data_path_ports(port)
     what = f"cannot carry traffic between tasks at {plain}/udp"
     if problem := port_problem(port):
         raise InvalidArgument(what, problem, "name another one with --data-path-port")
@@ -68,8 +68,8 @@ def refuse_port(port: int) -> None:
                 trying.bind(("", each))
             except OSError as error:
                 why = f"{each}/udp is taken on this host ({error.strerror})"
-                todo = "end the program that has it, or name another port with --data-path-port"
-                raise InvalidArgument(what, why, todo) from error
+                advice = "end the program that has it, or name another port with --data-path-port"
+                raise InvalidArgument(what, why, advice) from error
 
 
 def route_mtu(address: str) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_agent.packet_client import PacketLink
-from orch_model.network.published_ports import names_interface
+from orch_model.network.published_ports import is_interface_name
 from orch_model.support import logs
 from orch_network import protocol
 from orch_network.errors import KernelError
@@ -24,7 +24,7 @@ PROTOCOLS = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp", typ
 
 def addresses_at(host_ip: str) -> list[str]:
     """The addresses of this node that a port is published at: of an interface those that it has now."""
-    if not names_interface(host_ip):
+    if not is_interface_name(host_ip):
         return [host_ip]
     try:
         return addresses_by_link().get(host_ip, [])

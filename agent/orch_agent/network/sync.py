@@ -26,7 +26,7 @@ from orch_agent.network.desired_state import (
 from orch_agent.network.port_conflicts import addresses_at
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_model.network.features import DIRECT_DRIVERS
-from orch_model.network.published_ports import names_interface
+from orch_model.network.published_ports import is_interface_name
 from orch_model.support import logs
 from orch_network import limits, protocol
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -366,7 +366,7 @@ class NetworkSync:
         while True:
             await asyncio.sleep(LOOK_S)
             for service_id, service in self._held.services.items():
-                if any(names_interface(port.host_ip) for port in service.ports) and (
+                if any(is_interface_name(port.host_ip) for port in service.ports) and (
                     self._ports_of(service_id) != self._told_ports.get(service_id, {})
                 ):
                     self._dirty_services.add(service_id)

@@ -15,7 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_model.support.damage import report_damage
+from orch_model.support.logs import report_damage
 from orch_proto import defaults
 from orch_proto import node_pb2 as node_calls
 

@@ -47,7 +47,7 @@ class SessionHandler(Protocol):
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
         """A session has begun; a COMPLETE assignment set follows."""
 
-    def let_go(self, told: dispatcher.LetGo) -> None:
+    def let_go(self, told: dispatcher.TrafficDrained) -> None:
         """Some tasks may be stopped: no node gives them new connections."""
 
     def session_lost(self) -> None:
@@ -276,8 +276,8 @@ class SessionClient:
                         self._handler.assignments(message.assignments)
                     case "status_ack":
                         self._reporter.acknowledged(message.status_ack.batch)
-                    case "let_go":
-                        self._handler.let_go(message.let_go)
+                    case "traffic_drained":
+                        self._handler.let_go(message.traffic_drained)
                     case "heartbeat":
                         self._period_ms = message.heartbeat.period_ms or self._period_ms
                         self._handler.managers_changed(message.heartbeat.managers)

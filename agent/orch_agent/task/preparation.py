@@ -36,7 +36,7 @@ from orch_images.model import ImageConfig, ImageInfo
 from orch_images.selection import select
 from orch_images.store import ImageStore
 from orch_model.image_mounts import image_mounts, mounted_image
-from orch_model.network.families import by_family
+from orch_model.network.addressing import by_family
 from orch_model.node_policy import Policy
 from orch_model.support import logs
 from orch_model.templates.placeholders import NodeFacts, hostname_problem

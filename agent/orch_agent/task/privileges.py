@@ -38,12 +38,12 @@ def check_policy(
     spec = task.spec.container
     asked = [
         word
-        for word in privileges.wanted_by_task(task)
+        for word in privileges.required_by_task(task)
         if not word.startswith((privileges.BIND, privileges.BIND_READ_ONLY))
     ]
     for mount in spec.mounts:
         if file_system := expanded_file_system(mount, task, node):
-            asked += privileges.needed_to_mount(file_system)
+            asked += privileges.required_to_mount(file_system)
     if has_unknown_fields(task.spec.container):
         raise TaskFailure(
             "the task uses settings that this node's version of orch does not know; upgrade the node",

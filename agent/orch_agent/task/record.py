@@ -19,7 +19,7 @@ from orch_agent.task import dependencies as task_needs
 from orch_agent.task import files
 from orch_agent.task.dependencies import Needs
 from orch_model.support import logs
-from orch_model.support.damage import report_damage
+from orch_model.support.logs import report_damage
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignedPolicy

@@ -113,7 +113,7 @@ class Worker:
         for task_id in delta.tasks_removed:
             self._give_up(task_id)
 
-    def let_go(self, told: dispatcher.LetGo) -> None:
+    def let_go(self, told: dispatcher.TrafficDrained) -> None:
         """No node gives some tasks new connections any more."""
         for task_id in told.task_ids:
             if (controller := self.controllers.get(task_id)) is not None:

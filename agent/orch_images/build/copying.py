@@ -17,7 +17,7 @@ from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.compression import opened
 from orch_images.tar.reader import TarStream
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 
 _ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
 

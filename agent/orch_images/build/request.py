@@ -10,7 +10,7 @@ from typing import Any
 from orch_images.build.runner import BuildNetwork, RunSettings
 from orch_images.build_errors import BuildError
 from orch_model.build import session as protocol
-from orch_model.ulimits import ULIMITS
+from orch_model.limits import ULIMITS
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252})\Z")
 

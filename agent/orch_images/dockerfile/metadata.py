@@ -8,7 +8,7 @@ from orch_images.build_errors import DockerfileError
 from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Instruction, json_list
 from orch_images.model import HealthCheck, ImageConfig
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.signals import signal_number
 

@@ -9,7 +9,7 @@ from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Dockerfile, Instruction
 from orch_images.errors import InvalidReference
 from orch_images.host_platform import parse_platform
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 
 SCRATCH = "scratch"
 STAGES_MAX = 500

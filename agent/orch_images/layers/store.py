@@ -25,7 +25,7 @@ from orch_images.limits import DEFAULT_UNPACK_LIMITS, UnpackLimits
 from orch_images.tar.compression import opened
 from orch_images.tar.read_ahead import ReadAhead
 from orch_images.tar.reader import TarStream
-from orch_model.support.damage import report_damage
+from orch_model.support.logs import report_damage
 from orch_model.support.state_files import sync_directory, write_file
 
 _FOLDER_NAME_CHARACTERS = 13  # 65 bits in base 32; a clash is detected, not assumed away

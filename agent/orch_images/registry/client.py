@@ -453,8 +453,8 @@ class RegistryClient:
             return RegistryBusy(
                 f"the registry {self._name.registry} has no time now ({answer.status}){said}; try again later", after_s
             )
-        todo = "try again later" if answer.status >= _HTTP_SERVER_ERROR else "look after that registry"
-        return RegistryError(f"the registry {self._name.registry} answered {answer.status}{said}; {todo}")
+        advice = "try again later" if answer.status >= _HTTP_SERVER_ERROR else "look after that registry"
+        return RegistryError(f"the registry {self._name.registry} answered {answer.status}{said}; {advice}")
 
     def _no_access(self, *, has_credentials: bool) -> RegistryError:
         verb = "read" if self._actions == "pull" else "write"

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_images.registry.errors import SettingsInvalid
-from orch_model.support import docker_logins
-from orch_model.support.docker_logins import Credentials, LoginsUnusable
+from orch_model.support import docker_credentials
+from orch_model.support.docker_credentials import Credentials, DockerConfigError
 
 __all__ = ["Credentials", "Login", "find", "preferring"]
 
@@ -31,6 +31,6 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
         SettingsInvalid: the file, or the helper it names, is unusable.
     """
     try:
-        return docker_logins.find(registry, path)
-    except LoginsUnusable as error:
+        return docker_credentials.find(registry, path)
+    except DockerConfigError as error:
         raise SettingsInvalid(str(error)) from error

@@ -24,7 +24,7 @@ from orch_images.manifests import Descriptor
 from orch_images.registry.client import RegistryClient
 from orch_images.registry.errors import RegistryUnreachable
 from orch_images.registry.pace import TooSlow, steadily
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 
 #: Connections in a row that break off without bringing a byte.
 ATTEMPTS = 5

@@ -62,20 +62,20 @@ def _build(session: BuildSession, wished: Build, progress: Progress | None) -> s
         agents = Agents(session, wished.agents)
     what = f"cannot build {wished.image}" if wished.image else "cannot build the image"
     try:
-        session.send_json(protocol.WISH, wish)
+        session.send_json(protocol.REQUEST, wish)
         while True:
             kind, content = session.receive()
             if kind == protocol.EVENT and progress is not None:
-                progress.show(protocol.parsed(content))
+                progress.show(protocol.parse_json(content))
             elif kind == protocol.NEED:
-                for folder, entry in _requested_files(protocol.parsed(content), listings):
+                for folder, entry in _requested_files(protocol.parse_json(content), listings):
                     _send_file(session, folder, entry)
             elif kind == protocol.RESULT:
-                return _image_id(protocol.parsed(content))
+                return _image_id(protocol.parse_json(content))
             elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE) and agents is not None:
                 agents.received(kind, content)
             elif kind == protocol.FAILURE:
-                raise CliError(what, protocol.parsed(content)["message"])
+                raise CliError(what, protocol.parse_json(content)["message"])
     except SessionBroken as error:
         raise CliError(what, str(error), "look at the log of orchd on the node") from error
     finally:

@@ -112,13 +112,13 @@ def _short(path: str, folder: str) -> str:
     return os.path.relpath(path, folder) if path.startswith(f"{folder}/") else path
 
 
-def read_text(path: str, todo: str) -> str:
+def read_text(path: str, advice: str) -> str:
     """A Dockerfile's text.
 
     Raises:
         CliError: it cannot be read, or is none.
     """
-    return check_text(read_bytes(path, DOCKERFILE_BYTES_MAX, todo), path)
+    return check_text(read_bytes(path, DOCKERFILE_BYTES_MAX, advice), path)
 
 
 def check_text(data: bytes, name: str) -> str:
@@ -135,7 +135,7 @@ def check_text(data: bytes, name: str) -> str:
         raise CliError(f"cannot build with {name}", str(error), "write the Dockerfile in UTF-8") from error
 
 
-def read_bytes(path: str, most: int, todo: str) -> bytes:
+def read_bytes(path: str, most: int, advice: str) -> bytes:
     """A whole file of at most so many bytes.
 
     Raises:
@@ -145,7 +145,7 @@ def read_bytes(path: str, most: int, todo: str) -> bytes:
         with open(path, "rb") as stream:
             data = stream.read(most + 1)
     except OSError as error:
-        raise CliError(f"cannot read {path}", error.strerror or str(error), todo) from error
+        raise CliError(f"cannot read {path}", error.strerror or str(error), advice) from error
     if len(data) > most:
         raise CliError(f"cannot use {path}", f"it is larger than {most} bytes", "name a smaller file")
     return data

@@ -166,7 +166,7 @@ def _run_rm(arguments: argparse.Namespace) -> int:
             store.remove(name)
             print(name)
         except CliError as error:
-            print(format_error(error.what, error.why, error.todo), file=sys.stderr)
+            print(format_error(error.what, error.why, error.advice), file=sys.stderr)
             status = EXIT_ERROR
     return status
 

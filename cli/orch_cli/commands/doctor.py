@@ -56,7 +56,7 @@ async def _subnet_clashes(stub: ControlAsyncStub) -> list[Finding]:
 def _print_text(findings: Sequence[Finding], nodes: int, ways: int) -> None:
     for finding in findings:
         names = ", ".join(finding.nodes)
-        text = format_error(f"{names}: {finding.what}", finding.why, finding.todo)
+        text = format_error(f"{names}: {finding.what}", finding.why, finding.advice)
         print(text.replace("orch: ", "note: " if finding.note else "problem: ", 1))
     problems = sum(not finding.note for finding in findings)
     verdict = {0: "all is well", 1: "1 problem"}.get(problems, f"{problems} problems")
@@ -71,7 +71,7 @@ async def examine(stub: ControlAsyncStub) -> Examination:
     """
     from orch_cli.doctor.diagnosis import Examination
     from orch_cli.queries import fetch
-    from orch_model.node_status import node_problems
+    from orch_model.nodes import node_problems
     from orch_proto import defaults, node_pb2
     from orch_proto.objects_pb2 import Cluster, Node, NodeState
     from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
@@ -104,8 +104,8 @@ async def examine(stub: ControlAsyncStub) -> Examination:
             else:
                 found.opened[node.node_id] = answer.network_examine
         if not found.opened and not found.refused:
-            todo = f"`orch node ls` shows the nodes; they reach managers at port {defaults.MANAGER_PORT}/tcp"
-            raise CliError("cannot examine the network", "no node answers the manager", todo)
+            advice = f"`orch node ls` shows the nodes; they reach managers at port {defaults.MANAGER_PORT}/tcp"
+            raise CliError("cannot examine the network", "no node answers the manager", advice)
         probed = await _step(stub, identifier, node_pb2.EXAMINATION_STEP_PROBE, nodes)
         found.probed = {
             node_id: answer.network_examine for node_id, answer in probed.items() if answer.HasField("network_examine")

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.verbs import Verb
-from orch_model.network.options import ENCRYPTED_OPTION, MTU_OPTION
-from orch_model.support.decimals import is_decimal
+from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
+from orch_model.support.text import is_decimal
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Network, IPv6Network

@@ -69,7 +69,7 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
     """One row; the node that was asked has a star behind its id."""
     from orch_cli.output.units import format_memory
     from orch_model.generic_resources import values_by_kind
-    from orch_model.node_status import node_problems, node_status
+    from orch_model.nodes import node_problems, node_status
     from orch_proto.objects_pb2 import Reachability
     from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 

@@ -13,7 +13,7 @@ from orch_cli.output.listing import Listing, add_list_options, natural_key, prin
 from orch_cli.verbs import Verb
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import NodeAnswer
+    from orch_proto.control_pb2 import NodeResponse
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.node_pb2 import LocalVolume
 
@@ -96,12 +96,12 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
         status = await for_each(arguments.names, one)
     for node in silent:
         why = "what it has of these volumes stays"
-        todo = f"repeat the command when the node is back, with --node {node}"
-        print(format_error(f"node {node} cannot be asked", why, todo), file=sys.stderr)
+        advice = f"repeat the command when the node is back, with --node {node}"
+        print(format_error(f"node {node} cannot be asked", why, advice), file=sys.stderr)
     return EXIT_ERROR if silent else status
 
 
-async def _silent_nodes(stub: ControlAsyncStub, answers: Sequence[NodeAnswer]) -> list[str]:
+async def _silent_nodes(stub: ControlAsyncStub, answers: Sequence[NodeResponse]) -> list[str]:
     """Names of the nodes that are down, or did not answer."""
     from orch_cli.queries import nodes_by_id
 

@@ -22,8 +22,8 @@ class UnsafeArchiveError(CliError):
     """Raised when a node's archive would write something other than the requested files."""
 
     def __init__(self, why: str) -> None:
-        todo = "copy to an empty folder; if that fails too, tell your administrator that the node may be compromised"
-        super().__init__("refused an unsafe copy", why, todo)
+        advice = "copy to an empty folder; if that fails too, tell your administrator that the node may be compromised"
+        super().__init__("refused an unsafe copy", why, advice)
 
 
 def source_name(path: str) -> str:
@@ -237,5 +237,5 @@ def _explained(folder: Path, parts: list[str]) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        todo = "what came before it has been copied; correct it and repeat"
-        raise CliError(f"cannot write {folder.joinpath(*parts)}", error.strerror or str(error), todo) from error
+        advice = "what came before it has been copied; correct it and repeat"
+        raise CliError(f"cannot write {folder.joinpath(*parts)}", error.strerror or str(error), advice) from error

@@ -13,7 +13,7 @@ from orch_cli.deploy.transfer import send_to_node
 from orch_cli.errors import CliError, format_error
 from orch_cli.output.transfers import TransferDisplay
 from orch_proto import defaults
-from orch_proto.control_pb2 import CallNodesRequest, NodeAnswer
+from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
 from orch_rpc.errors import OrchError
 
@@ -62,7 +62,7 @@ async def deliver_image(
     display = TransferDisplay(sys.stderr, quiet=quiet)
     tagged_at = max((answer.result.image_inspect.image.tagged_at_unix_ms for answer in had_it), default=0)
 
-    async def one(answer: NodeAnswer) -> None:
+    async def one(answer: NodeResponse) -> None:
         fetch = RelayCall(
             image_fetch=ImageFetchCall(reference=reference, image_id=image_id, tagged_at_unix_ms=tagged_at)
         )
@@ -73,7 +73,7 @@ async def deliver_image(
                 )
         except OrchError as error:
             failed.append((answer.node_hostname, error.why or error.what))
-            display.message(format_error(f"node {answer.node_hostname}: {error.what}", error.why, error.todo))
+            display.message(format_error(f"node {answer.node_hostname}: {error.what}", error.why, error.advice))
             return
         got_it.append(answer.node_hostname)
         display.message(f"{reference} delivered to {answer.node_hostname}")
@@ -82,12 +82,12 @@ async def deliver_image(
     return Delivered(tuple(answer.node_hostname for answer in had_it), tuple(sorted(got_it)), tuple(sorted(failed)))
 
 
-def tagged_last(holders: Iterable[NodeAnswer]) -> NodeAnswer:
+def tagged_last(holders: Iterable[NodeResponse]) -> NodeResponse:
     """Of the answers to an image inspection, returns the one whose image received the tag last."""
     return max(holders, key=lambda answer: answer.result.image_inspect.image.tagged_at_unix_ms)
 
 
-def _id_to_deliver(answers: list[NodeAnswer], node: str, doing: str) -> str:
+def _id_to_deliver(answers: list[NodeResponse], node: str, doing: str) -> str:
     holders = [answer for answer in answers if answer.result.HasField("image_inspect")]
     if node:
         holders = [answer for answer in holders if node in (answer.node_hostname, answer.node_id)]

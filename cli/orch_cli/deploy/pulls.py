@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from orch_cli.connection import calling
 from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_model.image_mounts import all_images
-from orch_proto.control_pb2 import CallNodesRequest, NodeAnswer
+from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
 from orch_proto.types_pb2 import TASK_STATE_PREPARING, TASK_STATE_RUNNING
 from orch_rpc.errors import OrchError
@@ -46,7 +46,7 @@ class PullTracker:
     def __init__(self, stub: ControlAsyncStub, state: StackState) -> None:
         self._stub = stub
         self._state = state
-        self._answers: dict[str, NodeAnswer] = {}
+        self._answers: dict[str, NodeResponse] = {}
 
     async def run(self) -> None:
         """Polls until cancelled."""
@@ -73,7 +73,7 @@ class PullTracker:
                 if task.status.state == TASK_STATE_PREPARING and task.desired_state <= TASK_STATE_RUNNING:
                     yield task
 
-    async def _ask(self, node_id: str) -> list[NodeAnswer]:
+    async def _ask(self, node_id: str) -> list[NodeResponse]:
         request = CallNodesRequest(node=node_id, call=NodeCall(image_transfers=ImageTransfersCall()))
         try:
             with calling("read the progress of image downloads"):

@@ -5,14 +5,14 @@ from __future__ import annotations
 from orch_cli.errors import CliError
 from orch_model.image_mounts import all_images
 from orch_model.registries import login_name, registry_of
-from orch_model.support import docker_logins
+from orch_model.support import docker_credentials
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import SecretSpec, StackSpec
 from orch_proto.types_pb2 import Annotations
 
 
 def add_logins(spec: StackSpec) -> None:
-    """Add to a stack what this machine has for its images' registries (`orch_model.support.docker_logins`).
+    """Add to a stack what this machine has for its images' registries (`orch_model.support.docker_credentials`).
 
     Raises:
         CliError: the file of logins, or a helper that it names, cannot be used.
@@ -20,10 +20,10 @@ def add_logins(spec: StackSpec) -> None:
     images = [each.image for service in spec.services for each in all_images(service.task.container)]
     for registry in sorted(set(map(registry_of, images))):
         try:
-            found = docker_logins.find(registry)
-        except docker_logins.LoginsUnusable as error:
-            todo = "log in again (docker login, podman login), or leave out --with-registry-auth"
-            raise CliError(f"cannot take the login for {registry} along", str(error), todo) from error
+            found = docker_credentials.find(registry)
+        except docker_credentials.DockerConfigError as error:
+            advice = "log in again (docker login, podman login), or leave out --with-registry-auth"
+            raise CliError(f"cannot take the login for {registry} along", str(error), advice) from error
         if found is not None:
             login = RegistryLogin(
                 registry=registry,

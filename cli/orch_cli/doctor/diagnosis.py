@@ -8,7 +8,7 @@ from statistics import median
 from typing import Final
 
 from orch_proto import defaults
-from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeComplaint, PeerProbe
+from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
 
 #: How far a clock may be off before somebody is told; certificates and the order of log lines depend on clocks.
 _CLOCK_MS: Final = 1000
@@ -27,7 +27,7 @@ class Finding:
     nodes: tuple[str, ...]
     what: str
     why: str
-    todo: str = ""
+    advice: str = ""
     note: bool = False
 
 
@@ -99,8 +99,8 @@ def _silent_nodes(examination: Examination) -> list[Finding]:
     found = []
     for node in examination.nodes:
         if problems := examination.unhealthy.get(node.node_id):
-            todo = "read the log on that node: journalctl -u 'orch*' -p warning"
-            found.append(Finding("node", (node.hostname,), "cannot start tasks", problems, todo))
+            advice = "read the log on that node: journalctl -u 'orch*' -p warning"
+            found.append(Finding("node", (node.hostname,), "cannot start tasks", problems, advice))
             continue
         if node.answers:
             if not node.data_path_address:
@@ -109,12 +109,12 @@ def _silent_nodes(examination: Examination) -> list[Finding]:
         callers = pinged_by.get(node.node_id)
         if callers:
             why = f"its host answers {_listed(sorted(callers))}: orchd does not run there, or does not reach a manager"
-            todo = "look there: systemctl status orchd; managers take connections at port 2377"
-            todo += "; if it left the cluster: orch node rm"
+            advice = "look there: systemctl status orchd; managers take connections at port 2377"
+            advice += "; if it left the cluster: orch node rm"
         else:
             why = f"nobody reaches its host either ({node.data_path_address or 'no address known'})"
-            todo = "switch it on or mend its network; if it is gone for good: orch node rm --force"
-        found.append(Finding("node", (node.hostname,), "does not answer the manager", why, todo))
+            advice = "switch it on or mend its network; if it is gone for good: orch node rm --force"
+        found.append(Finding("node", (node.hostname,), "does not answer the manager", why, advice))
     return found
 
 
@@ -138,13 +138,13 @@ def _own_complaints(examination: Examination, used: Collection[str]) -> list[Fin
             if complaint.what not in used:
                 speakers.setdefault(_as_key(complaint), []).append(examination.name(node_id))
     return [
-        Finding(subject, tuple(sorted(names)), what, why, todo, note)
-        for (subject, what, why, todo, note), names in speakers.items()
+        Finding(subject, tuple(sorted(names)), what, why, advice, note)
+        for (subject, what, why, advice, note), names in speakers.items()
     ]
 
 
-def _as_key(complaint: NodeComplaint) -> tuple[str, str, str, str, bool]:
-    return complaint.subject, complaint.what, complaint.why, complaint.todo, complaint.note
+def _as_key(complaint: NodeFinding) -> tuple[str, str, str, str, bool]:
+    return complaint.subject, complaint.what, complaint.why, complaint.advice, complaint.note
 
 
 def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
@@ -157,8 +157,8 @@ def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
         notes = [each for each in examination.opened[node_id].complaints if each.subject == "firewall"]
         used |= {note.what for note in notes}
         why = "; ".join(note.what for note in notes) or "something on it drops forwarded packets"
-        todo = "have its firewall accept packets that are forwarded from and to the interfaces orn-*"
-        found.append(Finding("firewall", (examination.name(node_id),), "its tasks reach nothing outside", why, todo))
+        advice = "have its firewall accept packets that are forwarded from and to the interfaces orn-*"
+        found.append(Finding("firewall", (examination.name(node_id),), "its tasks reach nothing outside", why, advice))
     return found, used
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 
 if TYPE_CHECKING:
     import argparse

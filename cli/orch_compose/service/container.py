@@ -26,9 +26,9 @@ from orch_compose.syntax.short_forms import (
     split_extra_host,
 )
 from orch_compose.syntax.view import MappingView
-from orch_model.support.decimals import is_decimal
+from orch_model.limits import ULIMITS
+from orch_model.support.text import is_decimal
 from orch_model.templates import placeholders
-from orch_model.ulimits import ULIMITS
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HealthConfig, HostEntry, Privileges, Ulimit
@@ -150,7 +150,7 @@ def _check_placeholders(service: MappingView, spec: ContainerSpec) -> None:
     paths = [path for mount in spec.mounts for path in (mount.source, mount.target)]
     for key, values in (("hostname", [spec.hostname]), ("environment", spec.env), ("volumes", paths)):
         for value in values:
-            if unknown := placeholders.unknown_in(value):
+            if unknown := placeholders.first_unknown_placeholder(value):
                 known = ", ".join(f".{fact}" for fact in sorted(placeholders.FACTS))
                 service.error(key, f"{unknown[:60]} is no placeholder", f'known are {known}, index .Service.Labels "…"')
 

@@ -11,7 +11,7 @@ from orch_compose.syntax.nodes import ScalarNode
 from orch_compose.syntax.report import nearest
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.platforms import normal_architecture
-from orch_model.support.decimals import is_decimal
+from orch_model.support.text import is_decimal
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ReplicatedJobMode, ReplicatedMode, ServiceMode
 from orch_proto.types_pb2 import (

@@ -11,7 +11,7 @@ from orch_compose.syntax.report import nearest
 from orch_compose.syntax.short_forms import PROTOCOLS, Port, check_address, pair_ports, parse_port_range, parse_ports
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.network.features import HOST, NONE
-from orch_model.network.published_ports import names_interface
+from orch_model.network.published_ports import is_interface_name
 from orch_proto.types_pb2 import (
     ENDPOINT_MODE_DNSRR,
     ENDPOINT_MODE_VIP,
@@ -220,7 +220,7 @@ def _long(view: MappingView) -> list[PortConfig]:
     published = view.scalar("published")
     host_ip = view.text("host_ip") or ""
     try:
-        if host_ip and (host_ip == "localhost" or not names_interface(host_ip)):
+        if host_ip and (host_ip == "localhost" or not is_interface_name(host_ip)):
             host_ip = check_address(host_ip)
     except ValueError as error:
         view.error("host_ip", str(error), "", "write an address, or the name of an interface of the nodes")

@@ -12,11 +12,11 @@ from orch_manager.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.registries import is_cluster_login
+from orch_model.stack_prefix import covered_stacks, prefix_covers
 from orch_model.volume_drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Cluster, Node, Secret, Stack, Task, Volume
-from orch_proto.stack_prefix import covered_stacks, prefix_covers
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import PermissionDenied
 

@@ -23,8 +23,9 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
-from orch_model.network.published_ports import PortIndex, place_of
+from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.privileges import APPARMOR_PROFILE
+from orch_model.stack_prefix import prefix_covers
 from orch_model.volume_drivers import ANONYMOUS_PREFIX, file_system_of, is_local_driver
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -39,7 +40,6 @@ from orch_proto.specs_pb2 import (
     TaskSpec,
     VolumeSpec,
 )
-from orch_proto.stack_prefix import prefix_covers
 from orch_proto.types_pb2 import MountType
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
@@ -283,12 +283,12 @@ class StackScope:
             is_own = owns(self._reader, prefix, service)
             for port in (*service.endpoint.ports, *service.spec.endpoint.ports):
                 if is_own:
-                    present.add((name_of(service), place_of(port)))
+                    present.add((name_of(service), host_port_of(port)))
                 elif port.published_port:
-                    foreign.add(place_of(port), service.id)
+                    foreign.add(host_port_of(port), service.id)
         for spec in specs:
             for port in spec.endpoint.ports:
-                if (spec.annotations.name, place_of(port)) not in present and any(foreign.clashes(place_of(port))):
+                if (spec.annotations.name, host_port_of(port)) not in present and any(foreign.clashes(host_port_of(port))):
                     raise PermissionDenied(
                         f"cannot deploy service {spec.annotations.name}",
                         f"port {port.published_port} is published by a service outside your stacks",

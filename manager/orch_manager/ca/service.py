@@ -29,7 +29,7 @@ from orch_rpc.certificates import (
     first,
     is_issued_by,
     parse_all,
-    request_is_by_holder_of,
+    request_matches_certificate,
 )
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
 from orch_rpc.tokens import parse_token, secrets_match
@@ -38,7 +38,7 @@ _log = logs.get("ca")
 _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"
-_TOKEN_TODO: Final = "print the present one on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
+_TOKEN_ADVICE: Final = "print the present one on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
 _USER_ROLES: Final = {
     ca.USER_ROLE_READ: CertificateRole.USER_READ,
     ca.USER_ROLE_DEPLOY: CertificateRole.USER_DEPLOY,
@@ -75,7 +75,7 @@ class CAService(CAServicer):
         raise NotFound(
             "cannot show the root certificate",
             "the cluster has none with this digest: the token is of another cluster, or older than the present root",
-            _TOKEN_TODO,
+            _TOKEN_ADVICE,
         )
 
     async def RotateRoot(self, request: ca.RotateRootRequest, context: _Context) -> ca.RootStatusResponse:
@@ -154,13 +154,13 @@ class CAService(CAServicer):
         try:
             token = parse_token(text)
         except InvalidArgument as error:
-            raise Unauthenticated(what, error.why, error.todo) from error
+            raise Unauthenticated(what, error.why, error.advice) from error
         kept = cluster.root_ca.join_tokens
         # Both are compared, whatever the first comparison says.
         matches = secrets_match(token.secret, kept.worker), secrets_match(token.secret, kept.manager)
         if not any(matches):
             why = "its token is not valid: it was rotated since it was printed, or is of another cluster"
-            raise Unauthenticated(what, why, _TOKEN_TODO)
+            raise Unauthenticated(what, why, _TOKEN_ADVICE)
         return NodeRole.NODE_ROLE_MANAGER if matches[1] else NodeRole.NODE_ROLE_WORKER
 
     # ---- nodes -----------------------------------------------------------------------------------------
@@ -229,7 +229,7 @@ class CAService(CAServicer):
         try:
             subject = facts(request.previous_certificate_pem).subject
             ours = is_issued_by(request.previous_certificate_pem, [roots.trusted_roots(cluster.root_ca)])
-            proven = request_is_by_holder_of(request.csr_pem, request.previous_certificate_pem)
+            proven = request_matches_certificate(request.csr_pem, request.previous_certificate_pem)
         except OrchError:
             return None
         if not proven or not subject.role.is_node or subject.cluster_id != cluster.id:
@@ -245,7 +245,7 @@ class CAService(CAServicer):
         """The node whose certificate the caller showed."""
         what = "cannot renew a certificate"
         if not caller.is_node:
-            raise Unauthenticated(what, f"{caller} shows no node's certificate, and no token", _TOKEN_TODO)
+            raise Unauthenticated(what, f"{caller} shows no node's certificate, and no token", _TOKEN_ADVICE)
         if transaction.get(Node, caller.id) is None:
             raise Unauthenticated(what, f"node {caller.id} was removed from the cluster", "join it again with a token")
         return transaction.edit(Node, caller.id)

@@ -20,7 +20,7 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.queries import public
 from orch_manager.store.store import Store
-from orch_model.node_status import node_problems, node_status
+from orch_model.nodes import node_problems, node_status
 from orch_model.support import logs
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task

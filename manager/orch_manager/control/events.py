@@ -12,7 +12,7 @@ from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
-from orch_model.node_status import node_problems, node_status
+from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.errors import InvalidArgument, Unavailable

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_manager.store.tables import StoreReader
-from orch_model.network.data_path import ports_between_nodes
+from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_proto.objects_pb2 import Cluster, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -61,7 +61,7 @@ def refuse_taken_port(reader: StoreReader, port: int, what: str) -> None:
     Raises:
         FailedPrecondition: naming the service.
     """
-    taken = ports_between_nodes(port)
+    taken = data_path_ports(port)
     for service in reader.all(Service):
         for each in (*service.endpoint.ports, *service.spec.endpoint.ports):
             if each.protocol == PortProtocol.PORT_PROTOCOL_UDP and each.published_port in taken:
@@ -79,6 +79,6 @@ def refuse_data_path_port(reader: StoreReader, spec: ServiceSpec, what: str) -> 
     asked = {port.published_port for port in spec.endpoint.ports if port.protocol == PortProtocol.PORT_PROTOCOL_UDP}
     if asked:
         cluster = next(iter(reader.all(Cluster)), Cluster())
-        for port in asked.intersection(ports_between_nodes(cluster.spec.network.data_path_port)):
+        for port in asked.intersection(data_path_ports(cluster.spec.network.data_path_port)):
             why = f"service {spec.annotations.name}: nodes carry the traffic between tasks at {port}/udp"
             raise FailedPrecondition(what, why, "publish another port")

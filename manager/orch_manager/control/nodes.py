@@ -15,7 +15,7 @@ from orch_raft.engine import MembershipAction
 from orch_raft.errors import MembershipError
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
-_QUORUM_TODO = "bring unreachable managers back, or add others, first; orch cluster info shows them"
+_QUORUM_ADVICE = "bring unreachable managers back, or add others, first; orch cluster info shows them"
 
 
 class NodeRules:
@@ -51,7 +51,7 @@ class NodeRules:
         if spec.desired_role == NodeRole.NODE_ROLE_WORKER and is_wanted_manager(node):
             why = self._roles.removal_refusal(reader, node.id)
             if why:
-                raise FailedPrecondition(what, why, _QUORUM_TODO)
+                raise FailedPrecondition(what, why, _QUORUM_ADVICE)
 
     def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
         """What is unwise after a change of a node that changed the number of managers."""
@@ -76,7 +76,7 @@ class NodeRules:
                 raise FailedPrecondition(what, "it leads the cluster", f"demote it first: orch node demote {node.id}")
             refusal = self._roles.removal_refusal(reader, node.id)
             if refusal:
-                raise FailedPrecondition(what, refusal, _QUORUM_TODO)
+                raise FailedPrecondition(what, refusal, _QUORUM_ADVICE)
             try:
                 await self._changes.make(MembershipAction.REMOVE, member.member)
             except MembershipError as error:

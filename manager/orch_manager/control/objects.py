@@ -36,8 +36,8 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.image_mounts import all_images
+from orch_model.limits import spec_size_problems
 from orch_model.modes import is_global, is_job
-from orch_model.size_limits import spec_size_problems
 from orch_model.support import logs
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import (
@@ -378,7 +378,7 @@ def _refuse_without_address(what: str, check: Callable[[], None]) -> None:
     try:
         check()
     except NoAddress as error:
-        raise FailedPrecondition(what, str(error), error.todo) from error
+        raise FailedPrecondition(what, str(error), error.advice) from error
 
 
 def _check(label: str, spec: Any, what: str) -> None:

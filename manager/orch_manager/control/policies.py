@@ -35,7 +35,9 @@ def check_policies(
         else (new_networks or {}).get(each.target, NetworkSpec())
         for each in spec.task.networks
     )
-    asked = privileges.wanted(spec.task.container, (need for each in networks for need in required_features(each)))
+    asked = privileges.required_by_container(
+        spec.task.container, (need for each in networks for need in required_features(each))
+    )
     if not asked:
         return
     rules = cluster_rules(reader)
@@ -47,7 +49,7 @@ def check_policies(
         causes = "".join(
             f" (to mount volume {mount.source} of type {file_system.type})"
             for mount in spec.task.container.mounts
-            if (file_system := file_system_of(mount)) and set(privileges.needed_to_mount(file_system)) & set(words)
+            if (file_system := file_system_of(mount)) and set(privileges.required_to_mount(file_system)) & set(words)
         )
         raise PolicyRefusal(
             what,

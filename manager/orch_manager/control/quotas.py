@@ -10,10 +10,10 @@ from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess,
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks, is_global
+from orch_model.stack_prefix import prefix_covers
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
-from orch_proto.stack_prefix import prefix_covers
 from orch_rpc.callers import STACK_PREFIX
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PolicyRefusal
 

@@ -82,8 +82,8 @@ class ControlService(ControlServicer):
                 with translate_errors(what):
                     await self._store.read_barrier()
         except TimeoutError as error:
-            todo = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
-            raise Unavailable(what, "no leader confirmed that it would be current", todo) from error
+            advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
+            raise Unavailable(what, "no leader confirmed that it would be current", advice) from error
 
     # ---- stacks --------------------------------------------------------------------------------------
 

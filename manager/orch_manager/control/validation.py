@@ -20,13 +20,13 @@ from orch_manager.control_loops.allocator.addresses import NoAddress, check_subn
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, check_preference, parse
 from orch_model import privileges
 from orch_model.generic_resources import reservation_problems
+from orch_model.limits import spec_size_problems, stack_size_problems
 from orch_model.modes import JOB_MODES
-from orch_model.network.data_path import port_problem
-from orch_model.network.published_ports import ClusterPorts, PortIndex, names_interface, place_of
+from orch_model.network.addressing import port_problem
+from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.registries import login_name, stack_of
-from orch_model.size_limits import spec_size_problems, stack_size_problems
-from orch_model.templates.files import problem_of
+from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import inserted_label_bytes
 from orch_model.volume_drivers import VOLUME_NAME, file_system_of, options_problem
 from orch_proto import defaults
@@ -155,11 +155,11 @@ def _endpoint(endpoint: EndpointSpec) -> Problems:
             yield f"published port {port.published_port}: 1 to 65535 are possible"
         if endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR and port.mode != PublishMode.PUBLISH_MODE_HOST:
             yield f"port {port.published_port}: endpoint mode dnsrr cannot publish in ingress mode: use mode host"
-        if port.host_ip and not (names_interface(port.host_ip) or _is_address(port.host_ip)):
+        if port.host_ip and not (is_interface_name(port.host_ip) or _is_address(port.host_ip)):
             yield f"port {port.published_port}: '{port.host_ip}' is neither an address nor the name of an interface"
-        if port.published_port and any(seen.clashes(place_of(port))):
+        if port.published_port and any(seen.clashes(host_port_of(port))):
             yield f"port {port.published_port} is published twice"
-        seen.add(place_of(port), "this service")
+        seen.add(host_port_of(port), "this service")
     if endpoint.proxy_protocol:
         yield from _proxy_protocol(endpoint)
 
@@ -348,7 +348,7 @@ def _login(spec: SecretSpec) -> Problems:
 
 
 def _template(spec: SecretSpec | ConfigSpec) -> Problems:
-    if spec.templated and (problem := problem_of(spec.data)):
+    if spec.templated and (problem := template_problem(spec.data)):
         yield f"{spec.annotations.name}: {problem}"
 
 
@@ -368,7 +368,7 @@ def volume(spec: VolumeSpec) -> Problems:
 
 def policy(rules: PolicyRules) -> Problems:
     """Problems of the policy rules of the cluster or a node."""
-    yield from filter(None, map(privileges.check_policy, (*rules.allow, *rules.deny)))
+    yield from filter(None, map(privileges.privilege_problem, (*rules.allow, *rules.deny)))
     for word in sorted(set(map(privileges.normalize, rules.allow)) & set(map(privileges.normalize, rules.deny))):
         yield f"{word!r} is both allowed and denied"
 

@@ -59,8 +59,8 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     """
     dependents = _dependents(reader, node)
     if dependents and not force:
-        todo = "bring the node back, or repeat with --force to leave the data behind"
-        raise FailedPrecondition(what, _refusal(dependents), todo)
+        advice = "bring the node back, or repeat with --force to leave the data behind"
+        raise FailedPrecondition(what, _refusal(dependents), advice)
     return _warnings(node, dependents)
 
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from orch_manager.dispatcher.hub import Hub
 from orch_manager.image_sources import mark_unconfirmed
-from orch_model import node_requests
-from orch_proto.control_pb2 import NodeAnswer
+from orch_model.nodes import call_timeout_s
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node, NodeState
 from orch_rpc.errors import OrchError, Unavailable
@@ -42,22 +42,22 @@ class NodeCallClient:
         """
         session = self._hub.sessions.get(node_id)
         if session is None:
-            todo = "check that orchd runs there: orch node ls"
-            raise Unavailable(f"cannot ask node {node_id}", "its agent is not attached", todo)
+            advice = "check that orchd runs there: orch node ls"
+            raise Unavailable(f"cannot ask node {node_id}", "its agent is not attached", advice)
         question = NodeCall()
         question.CopyFrom(call)
         question.call_id = self._hub.ids.new()
-        return await session.call(question, node_requests.timeout_s(call) if timeout_s is None else timeout_s)
+        return await session.call(question, call_timeout_s(call) if timeout_s is None else timeout_s)
 
-    async def ask_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeAnswer]:
+    async def ask_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeResponse]:
         """Asks several nodes at once. A node that does not answer has an error in its place."""
         return list(await asyncio.gather(*(self._answer(node, call) for node in nodes)))
 
-    async def _answer(self, node: Node, call: NodeCall) -> NodeAnswer:
+    async def _answer(self, node: Node, call: NodeCall) -> NodeResponse:
         try:
             result = await self.ask(node.id, call)
         except OrchError as error:
             result = NodeCallResult(error=CallError(code=error.code.name, message=error.to_details()))
         if result.HasField("image_inspect"):
             mark_unconfirmed(node, call.image_inspect.reference, result.image_inspect.image)
-        return NodeAnswer(node_id=node.id, node_hostname=node.description.hostname, result=result)
+        return NodeResponse(node_id=node.id, node_hostname=node.description.hostname, result=result)

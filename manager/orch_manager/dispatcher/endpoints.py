@@ -5,7 +5,7 @@ from __future__ import annotations
 from orch_manager import task_states as states
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import slot_of
-from orch_model.network.families import by_family
+from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint

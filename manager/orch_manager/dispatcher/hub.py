@@ -26,7 +26,7 @@ from orch_manager.store.watch import Resync, Watch
 from orch_model.support import logs
 from orch_model.support.batching import by_size
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import LetGo, ManagerMessage
+from orch_proto.dispatcher_pb2 import ManagerMessage, TrafficDrained
 from orch_proto.objects_pb2 import (
     NODE_STOP_REASON_LEAVE,
     NODE_STOP_REASON_NONE,
@@ -187,7 +187,7 @@ class Hub:
         if session is not None:
             for first in range(0, len(task_ids), _LET_GO_ITEMS):
                 some = task_ids[first : first + _LET_GO_ITEMS]
-                session.send(ManagerMessage(let_go=LetGo(task_ids=some, at_once=at_once)))
+                session.send(ManagerMessage(traffic_drained=TrafficDrained(task_ids=some, at_once=at_once)))
 
     def _node_changed(self, event: Event) -> None:
         session = self.sessions.get(event.object_id)
@@ -234,8 +234,8 @@ class Hub:
             why = f"the agent has obeyed term {highest_term}, this leader's is {self.store.term}"
             raise FailedPrecondition(f"cannot attach node {node_id}", why, "attach to the present leader")
         if self.store.get(Node, node_id) is None:
-            todo = "join the cluster again: orch cluster join"
-            raise NotFound(f"cannot attach node {node_id}", "it is not in the cluster", todo)
+            advice = "join the cluster again: orch cluster join"
+            raise NotFound(f"cannot attach node {node_id}", "it is not in the cluster", advice)
         present = self.sessions.pop(node_id, None)
         if present is not None:
             present.end("the node has attached again", reconnect=False)
@@ -254,12 +254,12 @@ class Hub:
     def _refuse_taken(self, node_id: str, why: str) -> None:
         if why:
             self.liveness.forget(node_id)
-            todo = (
+            advice = (
                 "if this host replaces that node, wait until orch node ls shows that node as down, "
                 "then remove it with orch node rm; "
                 "otherwise leave the cluster, and join again with another --data-path-addr"
             )
-            raise FailedPrecondition(f"cannot attach node {node_id}", why, todo)
+            raise FailedPrecondition(f"cannot attach node {node_id}", why, advice)
 
     def _write_ready(self, transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
         """Writes what the node says; or, when another has its data-path address, only that. Returns this reason."""

@@ -22,7 +22,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_model.job_runs import SlotState, count_slots
 from orch_model.modes import desired_tasks, is_job
-from orch_model.node_status import NODE_STATUSES, node_status
+from orch_model.nodes import NODE_STATUSES, node_status
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 from orch_raft.engine import Observer, Role, Suffrage

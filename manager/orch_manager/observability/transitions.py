@@ -6,7 +6,7 @@ from orch_manager import task_states as states
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
-from orch_model.node_status import node_problems, node_status
+from orch_model.nodes import node_problems, node_status
 from orch_model.support import logs
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import FAILURE_REASON_MOUNT, FAILURE_REASON_START

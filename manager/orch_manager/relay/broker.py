@@ -121,8 +121,8 @@ class RelayBroker:
         """
         session = self._hub.sessions.get(node_id)
         if session is None:
-            todo = "check that orchd runs there: orch node ls"
-            raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", todo)
+            advice = "check that orchd runs there: orch node ls"
+            raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", advice)
         if len(self._relays) >= _MAX_RELAYS:
             raise ResourceExhausted(f"cannot reach node {node_id}", f"{_MAX_RELAYS} streams are open", "close some")
         relay = Relay(self._hub.ids.new(), node_id, call)

@@ -33,6 +33,6 @@ def build_login(reader: StoreReader, errands: Errands, request: BuildLoginReques
     node = reader.get(Node, request.node_id)
     is_manager = node is not None and node.role == NodeRole.NODE_ROLE_MANAGER
     if not is_manager and not errands.builds(request.node_id):
-        todo = "build through a manager, or have docker login keep the login on the node"
-        raise PermissionDenied(what, "this worker was not told by a manager to build", todo)
+        advice = "build through a manager, or have docker login keep the login on the node"
+        raise PermissionDenied(what, "this worker was not told by a manager to build", advice)
     return login_for(reader, request.reference) or RegistryLogin()

@@ -16,7 +16,7 @@ from orch_model.image_mounts import all_images
 from orch_model.platforms import can_run, normal_architecture
 from orch_model.support import logs
 from orch_proto import defaults
-from orch_proto.control_pb2 import NodeAnswer
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.dispatcher_pb2 import FetchImagePart, FetchImageRequest, ImageSource
 from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, NodeCall, RelayCall
 from orch_proto.objects_pb2 import Node, Task
@@ -111,7 +111,7 @@ class ImageDelivery:
         tagged = [image for image in images if image.id == request.image_id and not image.unconfirmed]
         return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # older versions kept no times
 
-    async def _holders(self, request: FetchImageRequest) -> list[NodeAnswer]:
+    async def _holders(self, request: FetchImageRequest) -> list[NodeResponse]:
         nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]
         question = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
         answers = await self._calls.ask_all(nodes, question)

@@ -32,7 +32,7 @@ VERSION = 1
 #: Beside the manager's socket of the same node.
 SOCKET_NAME = "build.sock"
 
-WISH, NEED, PART, LAST = b"W", b"N", b"P", b"L"
+REQUEST, NEED, PART, LAST = b"W", b"N", b"P", b"L"
 EVENT, RESULT, FAILURE = b"E", b"R", b"F"
 AGENT_OPEN, AGENT_DATA, AGENT_CLOSE = b"O", b"D", b"C"
 
@@ -63,7 +63,7 @@ class BuildSession:
         self._connection = connection
         self._buffer = bytearray()
 
-    def wait_at_most(self, seconds: float | None) -> None:
+    def set_timeout(self, seconds: float | None) -> None:
         """How long the other side may be silent, or may not listen; None: for ever."""
         self._connection.settimeout(seconds)
 
@@ -103,7 +103,7 @@ class BuildSession:
         found, content = self.receive()
         if found != kind:
             raise SessionBroken(f"the other side sends {found!r} where {kind!r} belongs; are both of one version?")
-        return parsed(content)
+        return parse_json(content)
 
     def _take(self, count: int) -> bytes:
         buffer = self._buffer
@@ -134,11 +134,11 @@ class FailureFinder:
         buffer += data
         while len(buffer) >= (end := _HEAD_BYTES + int.from_bytes(buffer[1:_HEAD_BYTES], "big")):
             if buffer[:1] == FAILURE:
-                self.failure = parsed(bytes(buffer[_HEAD_BYTES:end]))
+                self.failure = parse_json(bytes(buffer[_HEAD_BYTES:end]))
             del buffer[:end]
 
 
-def parsed(content: bytes) -> Any:
+def parse_json(content: bytes) -> Any:
     """JSON that came in a frame.
 
     Raises:

@@ -27,6 +27,11 @@ CLOUD_METADATA: Final = "cloud-metadata"
 _LAST_VLAN: Final = 4094
 
 
+MTU_OPTION: Final = "com.docker.network.driver.mtu"
+#: Docker reads its mere presence as true.
+ENCRYPTED_OPTION: Final = "encrypted"
+
+
 def allows_cloud_metadata(spec: NetworkSpec) -> bool:
     """Whether tasks on the network may connect to the cloud metadata service."""
     return spec.driver_options.get(CLOUD_METADATA) == "true"
@@ -40,7 +45,7 @@ def required_features(spec: NetworkSpec) -> tuple[str, ...]:
     return (*needs, CLOUD_METADATA) if allows_cloud_metadata(spec) else needs
 
 
-def first_missing(needs: Collection[str], features: Collection[str]) -> str:
+def missing_feature_reason(needs: Collection[str], features: Collection[str]) -> str:
     """The first need that a node does not meet, as a reason; empty when it meets all."""
     return next((_reason(need) for need in needs if not _has(need, features)), "")
 

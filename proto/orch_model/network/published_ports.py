@@ -14,12 +14,12 @@ _ANY_IPV4, _ANY_IPV6, _NAMED = "0.0.0.0", "::", "<interface>"  # noqa: S104 - co
 _INTERFACE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,14}")
 
 
-def place_of(port: PortConfig) -> HostPort:
+def host_port_of(port: PortConfig) -> HostPort:
     """What a port takes of a node."""
     return port.host_ip, port.protocol or PORT_PROTOCOL_TCP, port.published_port
 
 
-def names_interface(host_ip: str) -> bool:
+def is_interface_name(host_ip: str) -> bool:
     """Whether a port is published at an interface, not at an address."""
     return _INTERFACE.fullmatch(host_ip) is not None
 
@@ -28,7 +28,7 @@ def _family(host_ip: str) -> str:
     """Returns the wildcard address of an address's family, `_NAMED` for an interface, and "" for all addresses."""
     if not host_ip:
         return ""
-    if names_interface(host_ip):
+    if is_interface_name(host_ip):
         return _NAMED
     return _ANY_IPV6 if ":" in host_ip else _ANY_IPV4
 
@@ -84,17 +84,17 @@ class ClusterPorts:
         """Records the ports of an owner, except those without a number."""
         for port in ports:
             if port.published_port:
-                self._index_of(port).add(place_of(port), owner)
+                self._index_of(port).add(host_port_of(port), owner)
 
     def discard(self, ports: Iterable[PortConfig], owner: str) -> None:
         """Undoes `add`."""
         for port in ports:
-            self._index_of(port).discard(place_of(port), owner)
+            self._index_of(port).discard(host_port_of(port), owner)
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
         """Returns an owner whose ports exclude this one, or an empty string."""
         indexes = (self._ingress,) if port.mode == PUBLISH_MODE_HOST else (self._ingress, self._host)
-        return next((owner for index in indexes for owner in index.clashes(place_of(port)) if owner != besides), "")
+        return next((owner for index in indexes for owner in index.clashes(host_port_of(port)) if owner != besides), "")
 
     def _index_of(self, port: PortConfig) -> PortIndex:
         return self._host if port.mode == PUBLISH_MODE_HOST else self._ingress

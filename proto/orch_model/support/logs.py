@@ -7,12 +7,14 @@ Info tells the story of the cluster, debug the story of a task. Never a secret, 
 
 from __future__ import annotations
 
+import functools
 import json
 import logging
 import os
 import re
 import sys
 import time
+from pathlib import Path
 from typing import Final, TextIO
 
 ROOT: Final = "orch"
@@ -113,3 +115,9 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)
     logging.getLogger(ROOT).setLevel(level.upper())
+
+
+@functools.lru_cache(maxsize=1024)
+def report_damage(path: Path, effect: str) -> None:
+    """Logs once per process that a file is damaged, and what follows from that."""
+    get("state").warning("state.file_damaged", path=path, effect=effect)

@@ -25,7 +25,7 @@ def fill(text: str, value_of: Callable[[str, str], str]) -> str:
     return _TEMPLATES.render(text, value_of)
 
 
-def problem_of(data: bytes) -> str:
+def template_problem(data: bytes) -> str:
     """Why nodes could not fill the contents; empty if they can."""
     try:
         fill(data.decode(), lambda _kind, _name: "")

@@ -80,7 +80,7 @@ def _fill(text: str, lookup: Lookup) -> str:
     return _PLACEHOLDER.sub(lambda match: lookup("fact", match[1]) if match[1] in FACTS else match[0], text)
 
 
-def unknown_in(text: str) -> str:
+def first_unknown_placeholder(text: str) -> str:
     """The first placeholder in ``text`` that means a fact and names none; empty if there is none.
 
     Other words in double braces are the program's own.

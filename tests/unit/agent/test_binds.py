@@ -76,7 +76,9 @@ def test_the_state_directory_is_protected_inside_an_allowed_directory() -> None:
 
 def test_replaceable_device_paths_need_privileged() -> None:
     """A container could put any device node at such a path."""
-    assert privileges.wanted(ContainerSpec(devices=[DeviceMapping(host_path="/srv/disk")])) == ("privileged",)
+    assert privileges.required_by_container(ContainerSpec(devices=[DeviceMapping(host_path="/srv/disk")])) == (
+        "privileged",
+    )
 
 
 def test_the_policy_survives_a_restart_of_the_agent(tmp_path: Path) -> None:

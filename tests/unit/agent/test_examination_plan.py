@@ -21,11 +21,11 @@ def test_every_node_probes_and_is_probed(count: int) -> None:
     assert all(position not in others for position, others in enumerate(peers))
     assert len(set(Counter(other for others in peers for other in others).values())) <= 1
     assert max(map(len, peers)) == count - 1 if count <= plan.ALL_PAIRS_NODES else max(map(len, peers)) <= 10
-    seen, todo = {0}, [0]
-    while todo:
-        new = set(peers[todo.pop()]) - seen
+    seen, pending = {0}, [0]
+    while pending:
+        new = set(peers[pending.pop()]) - seen
         seen |= new
-        todo += new
+        pending += new
     assert len(seen) == count
 
 
@@ -58,7 +58,7 @@ def test_nodes_that_answer_no_encrypted_packets() -> None:
     note, complaint = complaints_of_network_process(status, nodes, 5789)
     assert (note.subject, note.what, note.why, note.note) == ("firewall", "chain x drops", "tell it", True)
     assert complaint.what == "its tasks do not reach those on b in encrypted networks"
-    assert (complaint.todo, complaint.note) == ("open 5790/udp between all nodes", False)
+    assert (complaint.advice, complaint.note) == ("open 5790/udp between all nodes", False)
 
 
 def test_an_mtu_that_was_set_by_hand_must_fit_the_way() -> None:
@@ -70,7 +70,7 @@ def test_an_mtu_that_was_set_by_hand_must_fit_the_way() -> None:
         held.networks[name] = network
     (complaint,) = complaints_about_sizes(held, Here("a", "192.0.2.1"), 1400, 1500)
     assert "network large" in complaint.what
-    assert "mtu=1350" in complaint.todo
+    assert "mtu=1350" in complaint.advice
     assert complaints_about_sizes(held, Here("a", "192.0.2.1"), 1400, 1400) == []
 
 
@@ -81,4 +81,4 @@ def test_ipv6_needs_a_way_of_its_size() -> None:
     held.networks["six"].spec.enable_ipv6 = True
     assert complaints_about_sizes(held, Here("a", "192.0.2.1"), 1330, 1500) == []
     (complaint,) = complaints_about_sizes(held, Here("a", "192.0.2.1"), 1329, 1500)
-    assert "carry 1330 bytes" in complaint.todo
+    assert "carry 1330 bytes" in complaint.advice

@@ -29,14 +29,14 @@ def binding(source: str, *, read_only: bool = False) -> ContainerSpec:
 @pytest.mark.parametrize("source", ["/", "/etc", "/etc/passwd", "/var", "/var/run/docker.sock", "/srv/../proc"])
 def test_sensitive_binds_are_asked_for(source: str) -> None:
     """Folders with the node's settings, programs and sockets, what is below them and above them, need a policy."""
-    assert Policy.of().first_refused(privileges.wanted(binding(source))).startswith("bind:")
+    assert Policy.of().first_refused(privileges.required_by_container(binding(source))).startswith("bind:")
 
 
 def test_other_binds_need_no_policy() -> None:
     """Data folders, and the node's time zone for reading, are anybody's."""
-    assert not Policy.of().first_refused(privileges.wanted(binding("/srv/data")))
-    assert not Policy.of().first_refused(privileges.wanted(binding("/etc/localtime", read_only=True)))
-    assert privileges.wanted(binding("/etc/localtime")) == ("bind:/etc/localtime",)
+    assert not Policy.of().first_refused(privileges.required_by_container(binding("/srv/data")))
+    assert not Policy.of().first_refused(privileges.required_by_container(binding("/etc/localtime", read_only=True)))
+    assert privileges.required_by_container(binding("/etc/localtime")) == ("bind:/etc/localtime",)
 
 
 def test_what_a_policy_allows() -> None:
@@ -52,10 +52,10 @@ def test_what_a_policy_allows() -> None:
 def test_policies_are_checked_as_they_are_written() -> None:
     """A word that is no policy is told with what may be written."""
     assert all(
-        not privileges.check_policy(word) for word in ("privileged", "host-network", "device:/dev/fuse", "bind:/")
+        not privileges.privilege_problem(word) for word in ("privileged", "host-network", "device:/dev/fuse", "bind:/")
     )
     for word in ("all", "device:fuse", "bind", "bind:"):
-        assert "known: privileged, " in privileges.check_policy(word)
+        assert "known: privileged, " in privileges.privilege_problem(word)
 
 
 def test_the_agent_follows_links(tmp_path: Path) -> None:
@@ -138,22 +138,25 @@ def test_a_profile_of_the_services_own() -> None:
 def test_leaving_the_default_filter_needs_the_nodes_policy() -> None:
     """The word is seccomp, for none and for one of the service's own; the default asks for nothing."""
     container = ContainerSpec()
-    assert privileges.wanted(container) == ()
+    assert privileges.required_by_container(container) == ()
     container.privileges.seccomp = "unconfined"
-    assert privileges.wanted(container) == ("seccomp",)
+    assert privileges.required_by_container(container) == ("seccomp",)
     assert Policy.of().first_refused(["seccomp"]) == "seccomp"
     assert Policy.of(("seccomp",)).first_refused(["seccomp"]) == ""
-    assert privileges.check_policy("seccomp") == ""
+    assert privileges.privilege_problem("seccomp") == ""
 
 
 def test_namespaces_capabilities_and_rules_are_asked_for() -> None:
     """The node's namespaces, capabilities that lead out, and devices by number need the node's word; others do not."""
     spec = ContainerSpec(cap_add=["CAP_SYS_ADMIN", "net_admin", "KILL"], device_cgroup_rules=["c 189:* rwm"])
     spec.namespaces.pid = spec.namespaces.uts = "host"
-    assert privileges.wanted(spec) == ("host-pid", "host-uts", "cap:SYS_ADMIN", "device-rules")
-    assert Policy.of(("host-pid", "host-uts", "device-rules")).first_refused(privileges.wanted(spec)) == "cap:SYS_ADMIN"
+    assert privileges.required_by_container(spec) == ("host-pid", "host-uts", "cap:SYS_ADMIN", "device-rules")
+    assert (
+        Policy.of(("host-pid", "host-uts", "device-rules")).first_refused(privileges.required_by_container(spec))
+        == "cap:SYS_ADMIN"
+    )
     assert not Policy.of(("cap:ALL",)).first_refused(("cap:SYS_ADMIN",))
-    assert not any(privileges.check_policy(word) for word in ("host-ipc", "cap:SYS_PTRACE", "device-rules"))
+    assert not any(privileges.privilege_problem(word) for word in ("host-ipc", "cap:SYS_PTRACE", "device-rules"))
 
 
 def test_the_daemons_own_folders_are_sensitive(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def test_what_a_task_does_not_have() -> None:
 def test_managers_know_what_nodes_know() -> None:
     """What a manager lets through a node can fill in; the rest of Go's language is refused with its place."""
     assert set(facts_of(objects.Task(), NODE)) == files.FACTS
-    assert files.problem_of(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
+    assert files.template_problem(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
     for text in (b"{{range .Service.Labels}}x{{end}}", b"{{.Task.Nothing}}", b'{{secret "a" | upper}}'):
-        assert "no placeholder" in files.problem_of(text)
-    assert "UTF-8" in files.problem_of(b"\xff")
+        assert "no placeholder" in files.template_problem(text)
+    assert "UTF-8" in files.template_problem(b"\xff")

@@ -281,4 +281,4 @@ def test_a_stranger_is_told_and_a_broken_stream_ends() -> None:
             theirs.sendall(data)
             theirs.shutdown(socket.SHUT_WR)
             with pytest.raises(SessionBroken):
-                BuildSession(ours).expect(protocol.WISH)
+                BuildSession(ours).expect(protocol.REQUEST)

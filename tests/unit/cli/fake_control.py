@@ -188,7 +188,7 @@ class FakeControl(ControlServicer):
         else:
             result.error.code, result.error.message = "NOT_FOUND", "cannot find the image\nit is not here\nbuild it"
         return control.CallNodesResponse(
-            answers=[control.NodeAnswer(node_id="node1", node_hostname="n1", result=result)]
+            answers=[control.NodeResponse(node_id="node1", node_hostname="n1", result=result)]
         )
 
     async def Logs(self, request: Any, context: Any) -> AsyncIterator[Any]:
@@ -207,7 +207,7 @@ class FakeControl(ControlServicer):
 
         def build() -> None:
             session = BuildSession(node)
-            wish = session.expect(build_session.WISH)
+            wish = session.expect(build_session.REQUEST)
             self.built.append(wish)
             self.images |= set(wish["names"])
             session.send_json(build_session.EVENT, ["begun", 1, "[1/1] FROM scratch", 0])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 
 from orch_cli.doctor.diagnosis import Examination, Finding, diagnose
-from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeComplaint, PeerProbe
+from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
 
 NAMES = ("a", "b", "c", "d")
 
@@ -66,7 +66,7 @@ def test_a_node_that_no_overlay_packet_reaches_is_told_from_its_peers() -> None:
     finding = only(examination)
     assert (finding.subject, finding.nodes) == ("overlay", ("c",))
     assert "between c and all other nodes" in finding.what
-    assert "4789/udp" in finding.todo
+    assert "4789/udp" in finding.advice
 
 
 def test_a_narrow_way_is_a_note_with_the_size_that_passes() -> None:
@@ -102,7 +102,7 @@ def test_streams_that_hang_point_at_the_network_card() -> None:
         probe(examination, source, target).overlay_stream = False
     finding = only(examination)
     assert finding.subject == "offload"
-    assert "b: ens192 (vmxnet3)" in finding.todo
+    assert "b: ens192 (vmxnet3)" in finding.advice
 
 
 def test_filtered_pings_are_no_problem() -> None:
@@ -138,7 +138,7 @@ def test_a_firewall_is_a_note_until_it_does_harm() -> None:
     """A chain that drops is told as such; when tasks reach nothing outside, it is the reason."""
     examination = healthy()
     examination.opened["a"].complaints.append(
-        NodeComplaint(subject="firewall", what="chain f drops", why="by policy", note=True)
+        NodeFinding(subject="firewall", what="chain f drops", why="by policy", note=True)
     )
     assert only(examination).note
     for found in examination.probed["a"].probes:
@@ -151,7 +151,7 @@ def test_the_same_complaint_of_many_nodes_is_said_once() -> None:
     """Complaints that are alike name all their nodes."""
     examination = healthy()
     for name in "ab":
-        examination.opened[name].complaints.add(subject="resolver", what="no names", why="silence", todo="mend it")
+        examination.opened[name].complaints.add(subject="resolver", what="no names", why="silence", advice="mend it")
     assert only(examination).nodes == ("a", "b")
 
 

@@ -49,7 +49,7 @@ def test_a_build_starts_with_almost_nothing(tmp_path: Path) -> None:
         def answer() -> None:
             with listener.accept()[0] as connection:
                 session = BuildSession(connection)
-                session.expect(build_session.WISH)
+                session.expect(build_session.REQUEST)
                 session.send_json(build_session.NEED, ["", [0]])
                 session.receive()
                 session.send_json(build_session.RESULT, {"id": "sha256:1"})

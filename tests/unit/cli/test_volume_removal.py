@@ -32,7 +32,7 @@ class Nodes(FakeControl):
                     LocalVolume(name=name, node_id=node_id, node_hostname=node_id, used_by=users)
                     for name, users in self.volumes[node_id].items()
                 )
-            answers.append(control.NodeAnswer(node_id=node_id, node_hostname=node_id, result=result))
+            answers.append(control.NodeResponse(node_id=node_id, node_hostname=node_id, result=result))
         return control.CallNodesResponse(answers=answers)
 
 

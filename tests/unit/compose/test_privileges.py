@@ -9,15 +9,15 @@ from unit.compose.loading import container, service, service_problems
 
 def test_privileges_are_carried() -> None:
     """Privileged, the node's network and devices reach the specification, and ask for what they say."""
-    assert privileges.wanted(container("privileged: true")) == ("privileged",)
-    assert privileges.wanted(container("network_mode: host")) == ("host-network",)
+    assert privileges.required_by_container(container("privileged: true")) == ("privileged",)
+    assert privileges.required_by_container(container("network_mode: host")) == ("host-network",)
     assert list(service("network_mode: host").task.networks) == []
     found = container("devices: ['/dev/sda:/dev/disk:r', {source: /dev/fuse}]")
     assert list(found.devices) == [
         DeviceMapping(host_path="/dev/sda", container_path="/dev/disk", permissions="r"),
         DeviceMapping(host_path="/dev/fuse", container_path="/dev/fuse", permissions="rwm"),
     ]
-    assert privileges.wanted(found) == ("device:/dev/sda", "device:/dev/fuse")
+    assert privileges.required_by_container(found) == ("device:/dev/sda", "device:/dev/fuse")
 
 
 def test_invalid_device_permissions_are_refused() -> None:
@@ -31,12 +31,12 @@ def test_user_namespace_settings() -> None:
         assert container(text).namespaces.user == "private"
         assert len(service_problems(f"{text}\nprivileged: true")) == 1
     for text in ("userns: false", "userns_mode: host"):
-        assert privileges.wanted(container(text)) == ("host-userns",)
+        assert privileges.required_by_container(container(text)) == ("host-userns",)
     assert len(service_problems("userns: true\nuserns_mode: host")) == 1
 
 
 def test_another_apparmor_profile_is_a_privilege() -> None:
     """Only the default profile needs no permission."""
-    assert privileges.wanted(container("security_opt: [apparmor=unconfined]")) == ("apparmor",)
-    assert privileges.wanted(container("security_opt: ['apparmor:mine']")) == ("apparmor",)
-    assert privileges.wanted(container("security_opt: [apparmor=orch-default]")) == ()
+    assert privileges.required_by_container(container("security_opt: [apparmor=unconfined]")) == ("apparmor",)
+    assert privileges.required_by_container(container("security_opt: ['apparmor:mine']")) == ("apparmor",)
+    assert privileges.required_by_container(container("security_opt: [apparmor=orch-default]")) == ()

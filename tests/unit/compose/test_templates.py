@@ -41,7 +41,7 @@ def test_environment_templates(text: str, expected: str) -> None:
 )
 def test_invalid_templates_are_refused(text: str) -> None:
     """Mistakes are found before a deploy, also in branches that are not taken."""
-    assert files.problem_of(text.encode())
+    assert files.template_problem(text.encode())
 
 
 def test_an_unused_branch_reads_no_secret() -> None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.image_sources import mark_unconfirmed
-from orch_proto.control_pb2 import NodeAnswer
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node
 
@@ -33,9 +33,9 @@ class Nodes:
         result.image_resolve.pinned_reference = INDEX
         return result
 
-    async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeAnswer]:
+    async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
         return [
-            NodeAnswer(
+            NodeResponse(
                 node_id=node.id,
                 result=NodeCallResult(image_inspect=ImageInspectResult(image=self._images[int(node.id)])),
             )

@@ -13,7 +13,7 @@ from orch_manager.control_loops.scheduler.filters import Requirements, refusal
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
-from orch_model.network.features import first_missing, required_features
+from orch_model.network.features import missing_feature_reason, required_features
 from orch_model.node_policy import Policy
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
@@ -51,11 +51,11 @@ def test_a_vlan_needs_the_interface_below_it() -> None:
     """A node with eth0 has eth0.10 if its kernel makes VLANs; an interface that is there needs nothing more."""
     needs = required_features(lan("eth0.10"))
     assert needs == ("macvlan", "link:eth0.10")
-    assert not first_missing(needs, ["macvlan", "vlan", "link:eth0"])
-    assert not first_missing(needs, ["macvlan", "link:eth0.10"])
-    assert first_missing(needs, ["macvlan", "link:eth0"]) == "no interface eth0.10"
-    assert first_missing(needs, ["macvlan", "vlan", "link:eth1"]) == "no interface eth0.10"
-    assert first_missing(needs, ["vlan", "link:eth0"]) == "kernel has no macvlan"
+    assert not missing_feature_reason(needs, ["macvlan", "vlan", "link:eth0"])
+    assert not missing_feature_reason(needs, ["macvlan", "link:eth0.10"])
+    assert missing_feature_reason(needs, ["macvlan", "link:eth0"]) == "no interface eth0.10"
+    assert missing_feature_reason(needs, ["macvlan", "vlan", "link:eth1"]) == "no interface eth0.10"
+    assert missing_feature_reason(needs, ["vlan", "link:eth0"]) == "kernel has no macvlan"
     assert required_features(NetworkSpec()) == ()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from orch_manager.control.stacks.ports import refuse_taken
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_proto.control_pb2 import NodeAnswer
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, PortsTryResult, PortTrial
 from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PUBLISH_MODE_INGRESS, PortConfig, PublishMode
@@ -25,9 +25,9 @@ class Nodes:
     def ready_nodes(self) -> list[Node]:
         return [Node(id=name) for name in self._trials]
 
-    async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeAnswer]:
+    async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
         return [
-            NodeAnswer(
+            NodeResponse(
                 node_hostname=node.id,
                 result=NodeCallResult(ports_try=PortsTryResult(trials=[trial]))
                 if (trial := self._trials[node.id]) is not None

@@ -40,7 +40,7 @@ def mounting(driver: str = "local", **options: str) -> ServiceSpec:
 def test_file_systems_need_policies(kind: str, device: str, options: str, needed: str) -> None:
     """A volume gives no access that the node's policy, or a user's limit to some stacks, denies."""
     container = mounting(type=kind, device=device, o=options).task.container
-    assert ",".join(privileges.wanted(container)) == needed
+    assert ",".join(privileges.required_by_container(container)) == needed
     assert bool(list(_powers(container))) == (kind != "tmpfs")
 
 

@@ -131,7 +131,7 @@ def test_the_leaders_answer_and_its_errors_come_back_as_they_are() -> None:
         scene.leads(3)
         with pytest.raises(NotFound) as caught:
             await scene.ask()
-        assert (caught.value.what, caught.value.why, caught.value.todo) == (
+        assert (caught.value.what, caught.value.why, caught.value.advice) == (
             "cannot find it",
             "there is none",
             "look again",

@@ -10,7 +10,7 @@ import pytest
 
 from orch_manager.authorization.scope import StackScope
 from orch_manager.store.tables import State
-from orch_model.node_requests import READ_ONLY_CALLS
+from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import NodeCall, RelayCall

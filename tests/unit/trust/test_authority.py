@@ -125,7 +125,7 @@ def test_a_rotated_token_admits_nobody(tmp_path: Path) -> None:
             await join(manager, before.worker)
         assert caught.value.what == "cannot let the node join"
         assert "it was rotated since it was printed" in caught.value.why
-        assert "orch cluster token worker" in caught.value.todo
+        assert "orch cluster token worker" in caught.value.advice
         assert (await join(manager, after.worker)).identity.role is CertificateRole.WORKER
 
     with_manager(tmp_path, story)
@@ -201,7 +201,7 @@ def test_certificates_that_do_not_count_are_refused_in_words(tmp_path: Path) -> 
         stranger = TestCluster("cluster2").worker()
         told = await refused(shown(manager, roots, stranger.key_pem, stranger.certificate_pem))
         assert told.why == closed
-        assert told.todo.endswith("join again, or have an admin issue another one")
+        assert told.advice.endswith("join again, or have an admin issue another one")
         told = await refused(manager_channel(manager.address, stranger))
         assert told.why == "the manager's certificate is of another cluster, or of a root that was rotated away"
 

@@ -137,8 +137,8 @@ def test_an_expired_node_is_told_what_to_do() -> None:
     with pytest.raises(Unauthenticated) as caught:
         expired.check_valid()
     assert "cannot speak to the cluster as node w1: its certificate expired on 20" in str(caught.value)
-    assert "join again with a token" in caught.value.todo
-    assert "keeps its id and its volumes" in caught.value.todo
+    assert "join again with a token" in caught.value.advice
+    assert "keeps its id and its volumes" in caught.value.advice
 
 
 # ---- on disk ---------------------------------------------------------------------------------------

@@ -100,7 +100,7 @@ def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
         foreign = TestCluster("cluster2").user("eve", CertificateRole.USER_ADMIN)
         store.save(context_of("foreign", foreign, str(manager.address)))
         store.save(context_of("gone", manager.cluster.user("anna", CertificateRole.USER_ADMIN), "127.0.0.1:1"))
-        for name, why, todo in (
+        for name, why, advice in (
             ("expired", "the certificate expired on", "have an admin issue another: orch cluster user add"),
             ("foreign", "the manager's certificate is of another cluster", "check the address"),
             ("gone", "127.0.0.1:1: Connection refused", "orch context inspect shows the addresses"),
@@ -108,7 +108,7 @@ def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
             ran = await orch("--host", name, "node", "ls")
             assert ran.status == 1
             assert why in ran.err
-            assert todo in ran.err
+            assert advice in ran.err
         listed = await orch("context", "ls", "--format", "{{.Id}}: {{.Error}}")
         assert "expired: the certificate expired on" in listed.out
         no_such = await orch("--host", "nowhere", "node", "ls")

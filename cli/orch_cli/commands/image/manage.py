@@ -15,11 +15,11 @@ from orch_cli.commands.image import build
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.verbs import Verb
-from orch_model import node_requests
+from orch_model.nodes import call_timeout_s
 from orch_proto import defaults
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import NodeAnswer
+    from orch_proto.control_pb2 import NodeResponse
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.node_pb2 import ImagePruneCall, ImageSummary, NodeCall, RelayCall
 
@@ -42,7 +42,7 @@ IMAGES: Final = Listing(
 )
 
 
-async def ask_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, doing: str) -> list[NodeAnswer]:
+async def ask_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, doing: str) -> list[NodeResponse]:
     """Asks one node or all; answers with errors are told on standard error and left out.
 
     Raises:
@@ -53,7 +53,7 @@ async def ask_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, doing: st
     from orch_rpc.errors import from_call_error
 
     with calling(doing):
-        answer = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=node_requests.timeout_s(call) + 5)
+        answer = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=call_timeout_s(call) + 5)
     good = [item for item in answer.answers if not item.result.HasField("error")]
     bad = [item for item in answer.answers if item.result.HasField("error")]
     if bad and not good:
@@ -63,7 +63,7 @@ async def ask_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, doing: st
     for item in bad:
         if item.result.error.code != "NOT_FOUND":
             error = from_call_error(item.result.error.code, item.result.error.message)
-            print(format_error(f"node {item.node_hostname}: {error.what}", error.why, error.todo), file=sys.stderr)
+            print(format_error(f"node {item.node_hostname}: {error.what}", error.why, error.advice), file=sys.stderr)
     return good
 
 

@@ -153,7 +153,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
 
 
 def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
-    from orch_model.size_limits import stack_size_problems
+    from orch_model.limits import stack_size_problems
     from orch_proto.control_pb2 import ApplyStackRequest
     from orch_rpc.errors import InvalidArgument
 
@@ -325,19 +325,19 @@ async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, time
             await _print_last_lines(stub, service.failing_task, service.name)
     reasons = "; ".join(f"{service.name}: {service.reason or service.verdict.value}" for service in troubled[:10])
     what = f"the stack {stack} has not converged"
-    todo = f"`orch stack ps {stack} --no-trunc` shows every task"
+    advice = f"`orch stack ps {stack} --no-trunc` shows every task"
     if outcome.status == EXIT_NOT_IN_TIME:
         what += f" within {timeout_s:g} s"
-        todo = f"the deploy goes on; {todo}"
+        advice = f"the deploy goes on; {advice}"
     elif outcome.status == EXIT_ROLLED_BACK:
         what = f"the update of the stack {stack} did not succeed"
-        todo += "; correct the file and deploy again"
+        advice += "; correct the file and deploy again"
     elif outcome.status == EXIT_UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
-        todo = (
+        advice = (
             "free or add what is missing (`orch node ls`), or change the file; waiting tasks start as soon as they fit"
         )
-    print(format_error(what, reasons, todo), file=sys.stderr)
+    print(format_error(what, reasons, advice), file=sys.stderr)
 
 
 async def _print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> None:
@@ -393,7 +393,7 @@ async def run_plan(arguments: argparse.Namespace) -> int:
                 with calling(f"plan the stack {stack.spec.name}"):
                     answer = await stub.PlanStack(request, timeout=APPLY_TIMEOUT_S)
             except OrchError as error:
-                raise CliError(error.what, error.why, error.todo, status=EXIT_PLAN_ERROR) from error
+                raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
     except ComposeError as error:
         for problem in error.problems:
             print(problem, file=sys.stderr)
@@ -401,7 +401,7 @@ async def run_plan(arguments: argparse.Namespace) -> int:
             "the stack file has problems", "see above", "correct it and repeat", status=EXIT_PLAN_ERROR
         ) from error
     except CliError as error:
-        raise CliError(error.what, error.why, error.todo, status=EXIT_PLAN_ERROR) from error
+        raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
     for warning in answer.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     if arguments.format == "json":

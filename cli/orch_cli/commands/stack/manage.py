@@ -173,7 +173,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
             except NotFound:
                 note(f"Nothing found in stack: {name}")
             except OrchError as error:
-                print(format_error(error.what, error.why, error.todo), file=sys.stderr)
+                print(format_error(error.what, error.why, error.advice), file=sys.stderr)
                 status = EXIT_ERROR
     return status
 

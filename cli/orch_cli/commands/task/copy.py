@@ -71,7 +71,7 @@ async def _copy_out(
 ) -> int:
     from orch_cli.containers.archive import Unpacker, UnsafeArchiveError
     from orch_cli.containers.stream import task_stream
-    from orch_model.copy_names import base_name
+    from orch_model.support.text import base_name
     from orch_proto.control_pb2 import ExecStart
     from orch_proto.node_pb2 import CopyOutCall, RelayCall
 

@@ -185,8 +185,8 @@ class Deployer:
             for name in names:
                 found = next(iter(self._reader.find(kind, name=name)), None)
                 if found is None:
-                    todo = f"create it first: orch {label} create {name}"
-                    raise NotFound(self._what, f"{label} {name} is declared external and does not exist", todo)
+                    advice = f"create it first: orch {label} create {name}"
+                    raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
                 if kind is Secret:
                     refuse_login(found, self._what)
                 known[name] = found.id
@@ -211,7 +211,7 @@ class Deployer:
                 self._subnets.take(spec)
             except NoAddress as error:
                 why = f"network {spec.annotations.name}: {error}"
-                raise FailedPrecondition(self._what, why, error.todo) from error
+                raise FailedPrecondition(self._what, why, error.advice) from error
             fresh = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
             self._new_networks[fresh.id] = spec
             self._networks[spec.annotations.name] = fresh.id
@@ -352,7 +352,7 @@ class Deployer:
         try:
             check_attachments(self._reader, spec, self._new_networks, present.id if present is not None else "")
         except NoAddress as error:
-            raise FailedPrecondition(self._what, f"service {name}: {error}", error.todo) from error
+            raise FailedPrecondition(self._what, f"service {name}: {error}", error.advice) from error
         for attachment in spec.task.networks:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
                 owner = self._fixed.setdefault((attachment.target, address), name)

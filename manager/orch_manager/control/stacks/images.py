@@ -113,7 +113,9 @@ async def look_up(
             break
         await asyncio.sleep(_POLL_S)
     if never := [reference for reference in missing if policies[reference] == "never"]:
-        raise FailedPrecondition(what, f"image {never[0]} is on no node, and its pull_policy is never", _todo(never[0]))
+        raise FailedPrecondition(
+            what, f"image {never[0]} is on no node, and its pull_policy is never", _advice(never[0])
+        )
     # A name that only untrusted workers have must not shadow the registry's.
     doubtful = [
         reference
@@ -197,10 +199,10 @@ async def _ask_registry(calls: NodeCallClient, reference: str, what: str, login:
         why = " ".join(result.error.message.split()) or "it did not say why"
         if result.error.code == "NOT_FOUND":
             break
-    raise FailedPrecondition(what, f"the registry of image {reference} did not give it: {why}", _todo(reference))
+    raise FailedPrecondition(what, f"the registry of image {reference} did not give it: {why}", _advice(reference))
 
 
-def _todo(reference: str) -> str:
+def _advice(reference: str) -> str:
     return f"correct the name, build it with orch image build -t {reference} FOLDER, or bring it with orch image load"
 
 

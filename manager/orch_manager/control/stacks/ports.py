@@ -10,7 +10,7 @@ from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import ClusterPorts
-from orch_proto.control_pb2 import NodeAnswer
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -44,8 +44,8 @@ class PortCheck:
                 owner = other.spec.annotations.name
                 why = f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
                 more = " (which is being removed)" if other.pending_delete else ""
-                todo = f"publish another port, or remove {owner} first"
-                raise FailedPrecondition(what, f"service {spec.annotations.name}: {why}{more}", todo)
+                advice = f"publish another port, or remove {owner} first"
+                raise FailedPrecondition(what, f"service {spec.annotations.name}: {why}{more}", advice)
 
 
 def check_ports(reader: StoreReader, spec: ServiceSpec, service_id: str, what: str) -> None:
@@ -91,14 +91,14 @@ async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortCo
     for number, (service, port) in enumerate(wanted):
         name = f"{port.published_port}/{protocol_name(port.protocol)}"
         if why := _why_taken(answers, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
-            todo = "publish another port, or end that program"
-            raise FailedPrecondition(what, f"service {service}: port {name} is taken by {why}", todo)
+            advice = "publish another port, or end that program"
+            raise FailedPrecondition(what, f"service {service}: port {name} is taken by {why}", advice)
         if answers and all(each.result.ports_try.trials[number].lacks_address for each in answers):
             warnings.append(f"service {service}: no node has {port.host_ip} now, where port {name} is to be published")
     return warnings
 
 
-def _why_taken(answers: Sequence[NodeAnswer], number: int, *, everywhere: bool) -> str:
+def _why_taken(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
     """Who has a port where; empty when it can be published. ``everywhere``: one free node is enough."""
     holders = [
         f"{trial.holder} on node {each.node_hostname}"

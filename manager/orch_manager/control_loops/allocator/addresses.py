@@ -19,11 +19,11 @@ LOOK_AT_NETWORKS = "look at the networks: orch network ls"
 
 
 class NoAddress(Exception):  # noqa: N818 - says what there is not
-    """Nothing is left, or what was asked for cannot be had; the text says which, and ``todo`` what to do next."""
+    """Nothing is left, or what was asked for cannot be had; the text says which, and ``advice`` what to do next."""
 
-    def __init__(self, why: str, todo: str = LOOK_AT_NETWORKS) -> None:
+    def __init__(self, why: str, advice: str = LOOK_AT_NETWORKS) -> None:
         super().__init__(why)
-        self.todo = todo
+        self.advice = advice
 
 
 def choose_subnet(

@@ -16,7 +16,7 @@ from orch_manager.control_loops.allocator.addresses import Address, NoAddress, c
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks
 from orch_model.network import features
-from orch_model.network.published_ports import names_interface
+from orch_model.network.published_ports import is_interface_name
 from orch_model.network.routes import Subnet, nodes_by_route
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
@@ -188,13 +188,13 @@ def check_holders(reader: StoreReader, networks: Sequence[NetworkSpec], what: st
     nodes = reader.all(Node)
     if not needs or not nodes:
         return
-    lacking = [features.first_missing(needs, node.description.features) for node in nodes]
+    lacking = [features.missing_feature_reason(needs, node.description.features) for node in nodes]
     if all(lacking):
         reasons = "; ".join(
             f"{why} on {count} node{'s' if count > 1 else ''}" for why, count in Counter(lacking).items()
         )
-        todo = "orch node inspect NODE tells what a node has; nothing was changed"
-        raise NoAddress(f"no node can hold {what} ({reasons})", todo)
+        advice = "orch node inspect NODE tells what a node has; nothing was changed"
+        raise NoAddress(f"no node can hold {what} ({reasons})", advice)
 
 
 def check_attachments(
@@ -255,7 +255,7 @@ def check_fixed_addresses(
 
 def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
     for port in ports:
-        if port.protocol not in _NOT_PASSED_ON or not port.host_ip or names_interface(port.host_ip):
+        if port.protocol not in _NOT_PASSED_ON or not port.host_ip or is_interface_name(port.host_ip):
             continue
         version = ipaddress.ip_address(port.host_ip).version
         if version not in wanted_versions(network):

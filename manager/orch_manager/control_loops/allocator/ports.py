@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 
-from orch_model.network.published_ports import ClusterPorts, place_of
+from orch_model.network.published_ports import ClusterPorts, host_port_of
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
@@ -45,14 +45,14 @@ class PortBook:
             wanted: from its specification; published port 0 asks for a dynamic one.
             present: what it has now; dynamic ones are kept.
         """
-        named = {place_of(port)[1:] for port in wanted if port.published_port}
+        named = {host_port_of(port)[1:] for port in wanted if port.published_port}
         kept: dict[tuple[int, int, int, str], list[int]] = {}
         for port in present:
-            if place_of(port)[1:] not in named:
+            if host_port_of(port)[1:] not in named:
                 kept.setdefault(_kind(port), []).append(port.published_port)
         # A new dynamic port must not take the number that a later one keeps.
         kinds = {_kind(port) for port in wanted if not port.published_port}
-        reserved = named | {place_of(port)[1:] for port in present if _kind(port) in kinds}
+        reserved = named | {host_port_of(port)[1:] for port in present if _kind(port) in kinds}
         protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in wanted}
         free: dict[int, Iterator[int]] = {each: self._free_numbers(each, service_id, reserved) for each in protocols}
         result: list[PortConfig] = []
@@ -61,7 +61,7 @@ class PortBook:
             port.CopyFrom(spec)
             if not port.published_port:
                 before = kept.get(_kind(port))
-                port.published_port = before.pop(0) if before else next(free[place_of(port)[1]], 0)
+                port.published_port = before.pop(0) if before else next(free[host_port_of(port)[1]], 0)
                 if not port.published_port:
                     return [], (
                         f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and {defaults.DYNAMIC_PORT_LAST}: "

@@ -12,11 +12,11 @@ from orch_manager.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.workspace import Workspace
+from orch_model.stack_prefix import prefix_covers
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task, VolumeClaim
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
-from orch_proto.stack_prefix import prefix_covers
 
 _log = logs.get("volumes")
 #: States in which a program may have written data. A rejected task never ran, so its slot may try another node.
@@ -136,7 +136,7 @@ def _fitting_claims(
         by_service[name] += claim.ByteSize()
         fitting.append(claim)
     for name in sorted(refused):
-        _log.warning("volume.claims_full", node=node_id, service=name, todo="remove unused volumes: orch volume rm")
+        _log.warning("volume.claims_full", node=node_id, service=name, advice="remove unused volumes: orch volume rm")
     return fitting
 
 

@@ -21,8 +21,7 @@ from orch_manager.control_loops.orchestrator.slots import (
     Slots,
 )
 from orch_model import restart
-from orch_model.modes import Slot
-from orch_model.updates import monitor_ms
+from orch_model.modes import Slot, monitor_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState

@@ -59,7 +59,7 @@ class Requirements:
             ports=tuple(host_ports(task.endpoint.ports)),
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
-            privileges=privileges.wanted_by_task(task),
+            privileges=privileges.required_by_task(task),
             protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
@@ -119,7 +119,7 @@ def _policy(demand: Requirements, info: NodeInfo) -> str:
 
 
 def _networks(demand: Requirements, info: NodeInfo) -> str:
-    return features.first_missing(demand.networks, info.node.description.features) if demand.networks else ""
+    return features.missing_feature_reason(demand.networks, info.node.description.features) if demand.networks else ""
 
 
 def _host_ports(demand: Requirements, info: NodeInfo) -> str:

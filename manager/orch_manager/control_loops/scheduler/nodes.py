@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from orch_manager import task_states as states
 from orch_manager.control_loops.scheduler.volumes import VolumeIndex
 from orch_model import generic_resources
-from orch_model.network.published_ports import HostPort, PortIndex, place_of
+from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.node_policy import Policy
 from orch_model.restart import was_lost
 from orch_proto import defaults
@@ -19,7 +19,7 @@ from orch_proto.types_pb2 import GenericResource, PortConfig, PublishMode
 
 def host_ports(ports: Iterable[PortConfig]) -> list[HostPort]:
     """The ports that a task takes on its own node."""
-    return [place_of(port) for port in ports if port.mode == PublishMode.PUBLISH_MODE_HOST and port.published_port]
+    return [host_port_of(port) for port in ports if port.mode == PublishMode.PUBLISH_MODE_HOST and port.published_port]
 
 
 class NodeInfo:

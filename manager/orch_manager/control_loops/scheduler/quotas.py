@@ -13,9 +13,9 @@ from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import Slot, slot_of
+from orch_model.stack_prefix import prefix_covers
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import Quota
-from orch_proto.stack_prefix import prefix_covers
 
 
 class _Account:

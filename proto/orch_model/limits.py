@@ -1,11 +1,37 @@
-"""Size limits of specifications. They keep every object small enough to be written and sent to a node."""
+"""Size limits of specs, and the names of ulimits.
+
+The size limits keep every object small enough to be stored and sent to a node.
+"""
 
 from collections.abc import Iterator
+from typing import Final
 
 from google.protobuf.message import Message
 
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec, StackSpec
+
+#: The resource limits of setrlimit(2), named as in Compose files.
+ULIMITS: Final = frozenset(
+    [
+        "as",
+        "core",
+        "cpu",
+        "data",
+        "fsize",
+        "locks",
+        "memlock",
+        "msgqueue",
+        "nice",
+        "nofile",
+        "nproc",
+        "rss",
+        "rtprio",
+        "rttime",
+        "sigpending",
+        "stack",
+    ]
+)
 
 
 def spec_size_problems(spec: Message) -> Iterator[str]:

@@ -1,14 +1,24 @@
-"""A node's status as shown in listings, events, logs and metrics."""
+"""A node's displayed status, and the rules for calls to a node."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from orch_proto import defaults
+from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Node, NodeState
 
 _UNHEALTHY: Final = "unhealthy"
 _STATE_NAMES: Final = {value: name.removeprefix("NODE_STATE_").lower() for name, value in NodeState.items()}
 NODE_STATUSES: Final = (*_STATE_NAMES.values(), _UNHEALTHY)
+
+
+_OF_DISKS: Final = ("disk_usage", "image_remove", "volume_remove")
+
+#: The calls that change nothing on a node.
+READ_ONLY_CALLS: Final = frozenset(
+    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
+)
 
 
 def node_problems(node: Node) -> str:
@@ -19,3 +29,9 @@ def node_problems(node: Node) -> str:
 def node_status(node: Node) -> str:
     """One of `NODE_STATUSES`, such as ``ready``, ``unhealthy`` or ``down``."""
     return _UNHEALTHY if node_problems(node) else _STATE_NAMES[node.status.state]
+
+
+def call_timeout_s(call: NodeCall) -> float:
+    """The time for one node's answer."""
+    is_slow = call.WhichOneof("call") in _OF_DISKS
+    return (defaults.DISK_CALL_TIMEOUT_MS if is_slow else defaults.NODE_CALL_TIMEOUT_MS) / 1000

@@ -26,7 +26,7 @@ _HUB_KEY = "https://index.docker.io/v1/"
 _TOKEN_USER = "<token>"  # noqa: S105 -- a name, no secret
 
 
-class LoginsUnusable(Exception):  # noqa: N818 -- it says it all
+class DockerConfigError(Exception):
     """Raised when the file, or the helper that it names, cannot be used; the message says why and what to do."""
 
 
@@ -43,7 +43,7 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
     """What this machine has for a registry; None: nothing.
 
     Raises:
-        LoginsUnusable: the file, or the helper it names, is unusable.
+        DockerConfigError: the file, or the helper it names, is unusable.
     """
     path = path or Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     try:
@@ -52,9 +52,9 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
-        raise LoginsUnusable(f"cannot use {path}: {error}; mend it, or log in again") from error
+        raise DockerConfigError(f"cannot use {path}: {error}; mend it, or log in again") from error
     if not isinstance(document, dict):
-        raise LoginsUnusable(f"cannot use {path}: it is not a table; log in again")
+        raise DockerConfigError(f"cannot use {path}: it is not a table; log in again")
     key = _HUB_KEY if registry == DEFAULT_REGISTRY else registry
     helper = _table(document, "credHelpers").get(key) or document.get("credsStore")
     if helper and (found := _from_helper(str(helper), key)):
@@ -75,9 +75,9 @@ def _from_entry(path: Path, registry: str, entry: Mapping[str, Any]) -> Credenti
         try:
             username, colon, password = base64.b64decode(auth, validate=True).decode().partition(":")
         except (binascii.Error, UnicodeDecodeError) as error:
-            raise LoginsUnusable(f"cannot use {path}: auth of {registry} is not base64; log in again") from error
+            raise DockerConfigError(f"cannot use {path}: auth of {registry} is not base64; log in again") from error
         if not colon:
-            raise LoginsUnusable(f"cannot use {path}: auth of {registry} has no password; log in again")
+            raise DockerConfigError(f"cannot use {path}: auth of {registry} has no password; log in again")
         return Credentials(username, password)
     name, secret = entry.get("username"), entry.get("password")
     return Credentials(name, secret) if isinstance(name, str) and isinstance(secret, str) else None
@@ -86,18 +86,18 @@ def _from_entry(path: Path, registry: str, entry: Mapping[str, Any]) -> Credenti
 def _from_helper(name: str, key: str) -> Credentials | None:
     program = f"docker-credential-{name}"
     if not _HELPER_NAME.match(name):
-        raise LoginsUnusable(f"will not run the credential helper {program!r}: that is no name of a program")
+        raise DockerConfigError(f"will not run the credential helper {program!r}: that is no name of a program")
     try:
         done = subprocess.run(
             [program, "get"], input=key.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise LoginsUnusable(f"cannot run the credential helper {program}: {error}; install or remove it") from error
+        raise DockerConfigError(f"cannot run the credential helper {program}: {error}; install or remove it") from error
     if done.returncode != 0:
         return None  # helpers say so of registries they do not know
     try:
         answer = json.loads(done.stdout[:_FILE_BYTES])
         username, secret = str(answer["Username"]), str(answer["Secret"])
     except (ValueError, KeyError, TypeError):
-        raise LoginsUnusable(f"the credential helper {program} answered nothing usable; look after it") from None
+        raise DockerConfigError(f"the credential helper {program} answered nothing usable; look after it") from None
     return Credentials(identity_token=secret) if username == _TOKEN_USER else Credentials(username, secret)

@@ -1,11 +1,13 @@
-"""The UDP ports at which nodes take each other's traffic between tasks: one choice for the whole cluster."""
+"""Address families, and the UDP ports that carry task traffic between nodes."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 from orch_proto import defaults
 
 
-def ports_between_nodes(port: int) -> tuple[int, int]:
+def data_path_ports(port: int) -> tuple[int, int]:
     """The port for plain traffic (VXLAN), and the next one for encrypted (WireGuard). 0 stands for the default."""
     plain = port or defaults.DATA_PATH_PORT
     return plain, plain + 1
@@ -20,3 +22,12 @@ def port_problem(port: int) -> str:
     if first <= port + 1 and port <= last:
         return f"the data-path port is {port}: {first} to {last} are given to services that name no port of their own"
     return ""
+
+
+def by_family(addresses: Iterable[str]) -> tuple[str, str]:
+    """The first IPv4 and the first IPv6 address, without prefix length; empty for what there is not."""
+    found = {False: "", True: ""}
+    for address in addresses:
+        bare = address.partition("/")[0]
+        found[":" in bare] = found[":" in bare] or bare
+    return found[False], found[True]
