@@ -500,7 +500,7 @@ class ManagerMessage(_message.Message):
     RELAY_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
-    LET_GO_FIELD_NUMBER: _builtins.int
+    TRAFFIC_DRAINED_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the leader that says this; an agent refuses a lower one than it has obeyed."""
     @_builtins.property
@@ -520,7 +520,7 @@ class ManagerMessage(_message.Message):
     @_builtins.property
     def end(self) -> Global___SessionEnd: ...
     @_builtins.property
-    def let_go(self) -> Global___LetGo: ...
+    def traffic_drained(self) -> Global___TrafficDrained: ...
     def __init__(
         self,
         *,
@@ -533,20 +533,20 @@ class ManagerMessage(_message.Message):
         relay: Global___RelayDirective | None = ...,
         node: _objects_pb2.Node | None = ...,
         end: Global___SessionEnd | None = ...,
-        let_go: Global___LetGo | None = ...,
+        traffic_drained: Global___TrafficDrained | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "let_go", b"let_go", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "traffic_drained", b"traffic_drained"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "let_go", b"let_go", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "term", b"term", "traffic_drained", b"traffic_drained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["opened", "heartbeat", "assignments", "status_ack", "call", "relay", "node", "end", "let_go"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["opened", "heartbeat", "assignments", "status_ack", "call", "relay", "node", "end", "traffic_drained"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ManagerMessage: _TypeAlias = ManagerMessage  # noqa: Y015
 
 @_typing.final
-class LetGo(_message.Message):
+class TrafficDrained(_message.Message):
     """No node gives these tasks new connections any more: they may be stopped. Without this word an agent stops them when
     their stop delay is over.
     """
@@ -573,7 +573,7 @@ class LetGo(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LetGo: _TypeAlias = LetGo  # noqa: Y015
+Global___TrafficDrained: _TypeAlias = TrafficDrained  # noqa: Y015
 
 @_typing.final
 class SessionOpened(_message.Message):

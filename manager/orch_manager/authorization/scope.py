@@ -288,7 +288,9 @@ class StackScope:
                     foreign.add(host_port_of(port), service.id)
         for spec in specs:
             for port in spec.endpoint.ports:
-                if (spec.annotations.name, host_port_of(port)) not in present and any(foreign.clashes(host_port_of(port))):
+                if (spec.annotations.name, host_port_of(port)) not in present and any(
+                    foreign.clashes(host_port_of(port))
+                ):
                     raise PermissionDenied(
                         f"cannot deploy service {spec.annotations.name}",
                         f"port {port.published_port} is published by a service outside your stacks",
