@@ -35,6 +35,7 @@ from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
 from orch_agent.network.data_path import own_address_of, refuse_port
 from orch_agent.rootless import outside
 from orch_agent.rootless.errors import RootlessError
+from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 from orch_model.support import logs
 from orch_model.support.state_files import remove_file, write_file
 from orch_proto import daemon_pb2 as daemon
@@ -45,7 +46,6 @@ from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
-from orch_runtime.kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 
 log = logs.get("orchd")
 SOCKET_GROUP = "orch"

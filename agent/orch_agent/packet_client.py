@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_kernel.buffers import enlarge_buffers
 from orch_model.support import logs
 
 MAX_PACKET_BYTES = 8 * 1024 * 1024
@@ -162,11 +163,7 @@ class PacketLink:
     def _connect(self) -> None:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
-            for option in (socket.SO_SNDBUF, getattr(socket, "SO_SNDBUFFORCE", 32)):
-                try:
-                    connection.setsockopt(socket.SOL_SOCKET, option, MAX_PACKET_BYTES)
-                except PermissionError:
-                    continue  # SO_SNDBUFFORCE wants CAP_NET_ADMIN; without it large packets are refused by name
+            enlarge_buffers(connection, MAX_PACKET_BYTES)
             connection.connect(str(self.path))
         except OSError:
             connection.close()

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, Self
 
+from orch_kernel.buffers import enlarge_buffers
 from orch_network import limits, protocol
 from orch_network.errors import ConnectionLost, NetworkFailure
-from orch_network.kernel.buffers import enlarge_buffers
 from orch_network.protocol import Network, NodeKey, PublishedPort, Service, Task, to_json
 
 

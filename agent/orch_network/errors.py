@@ -5,16 +5,12 @@
     ├─ NotFound               an id that the node does not know
     ├─ Conflict               a valid request that contradicts what is wanted already
     ├─ LimitExceeded          a bound was reached (requests, networks, ports, sizes)
-    ├─ KernelError            the kernel refused; names the call and the errno
     └─ ConnectionLost         raised by clients only: the network process did not answer
 
 Messages have three parts: what failed, why, what to do next.
 """
 
 from __future__ import annotations
-
-import errno
-import os
 
 
 class NetworkFailure(Exception):
@@ -45,22 +41,6 @@ class NetworkLimitExceeded(NetworkFailure):
     """Raised when a bound of this node is reached; the message names the bound."""
 
     kind = "limit"
-
-
-class KernelError(NetworkFailure):
-    """Raised at the kernel seam: a system call or a netlink request was refused."""
-
-    kind = "kernel"
-
-    def __init__(self, call: str, number: int, detail: str = "") -> None:
-        #: What was asked, in words ("create veth t1f2e3d…").
-        self.call = call
-        #: The errno.
-        self.number = number
-        #: The kernel's extended message, or the errno's text.
-        self.reason = detail or os.strerror(number)
-        symbol = errno.errorcode.get(number, str(number))
-        super().__init__(f"{call}: {self.reason} [{symbol}]")
 
 
 class ConnectionLost(NetworkFailure):

@@ -20,14 +20,15 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from orch_kernel import KernelError
+from orch_kernel.fdstore import FdStore
+from orch_kernel.loop import Loop
 from orch_network.counters import Counters
 from orch_network.dns.resolver import Resolver
 from orch_network.dns.upstream import Upstream
 from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
 from orch_network.host.firewall_watch import FirewallWatch
-from orch_network.keeper_store import KeeperStore
 from orch_network.log import ERROR, INFO, WARNING, write_event
-from orch_network.loop import Loop
 from orch_network.server.control import ControlServer, bind_control_socket
 from orch_network.server.engine import NetworkController, NetworkPaths
 from orch_network.server.operations import make_operations
@@ -72,8 +73,8 @@ class Netd:
         self.loop = Loop(self._on_error)
         os.makedirs(options.root, mode=0o700, exist_ok=True)
         self._locks = take_locks(options.root)
-        self._keeper = KeeperStore.from_environment(self._on_error)
-        kept = self._keeper.receive_all()
+        self._keeper = FdStore.from_environment(self._on_error)
+        kept = {name: fds[0] for name, fds in self._keeper.restore().items() if fds}
         store = WantedStore(f"{options.root}/wanted", self._on_bad_file)
         resolver = Resolver(self.loop, Upstream(self.loop, options.resolv_conf), self._counters)
         self.engine = NetworkController(
@@ -112,7 +113,7 @@ class Netd:
                 return socket.socket(fileno=fd)
             os.close(fd)
         listener = bind_control_socket(path)
-        self._keeper.put(_LISTENER, listener.fileno())
+        self._keeper.put(_LISTENER, [listener.fileno()])
         return listener
 
     def run(self) -> None:
@@ -203,7 +204,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     try:
         Netd(parse_options(sys.argv[1:] if arguments is None else arguments)).run()
-    except NetworkFailure as failure:
+    except (NetworkFailure, KernelError) as failure:
         os.write(2, f"orch-netd: {failure}\n".encode())
         return 2 if isinstance(failure, InvalidRequest) else 1
     return 0

@@ -9,16 +9,19 @@ import os
 import zlib
 from typing import Final
 
+import orch_kernel
+
 PROTOCOL_VERSION: Final = 1
 #: The proxy has no control socket. It writes its version to this file in its folder.
 PROXY_VERSION_FILE: Final = "version.json"
 
 
 def installed_version() -> dict[str, int]:
-    """Returns the protocol version and a checksum of this package's path and source files as they are on disk now."""
+    """Returns the protocol version and a checksum of the installed path and sources, including `orch_kernel`."""
     package = os.path.dirname(__file__)
     checksum = zlib.crc32(os.fsencode(package))
-    for path in sorted(f"{folder}/{name}" for folder, _, names in os.walk(package) for name in names):
+    tree = [*os.walk(package), *os.walk(orch_kernel.__path__[0])]
+    for path in sorted(f"{folder}/{name}" for folder, _, names in tree for name in names):
         if path.endswith(".py"):
             with open(path, "rb") as file:
                 checksum = zlib.crc32(file.read(), checksum)

@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
 
+from orch_kernel.buffers import enlarge_buffers
 from orch_runtime import protocol
 from orch_runtime.errors import Unavailable
-from orch_runtime.kernel.buffers import enlarge_buffers
 from orch_runtime.plan import LimitsPlan, Plan
 from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult, ExitEvent, OomEvent
 

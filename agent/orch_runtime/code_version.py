@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import zlib
 
+import orch_kernel
+
 
 def code_version() -> str:
     """Return a checksum over the names, sizes and times of this package's files as they are on disk now."""
     checksum = 0
-    pending = [os.path.dirname(__file__)]
+    pending = [os.path.dirname(__file__), *orch_kernel.__path__]
     while pending:
         with os.scandir(pending.pop()) as entries:
             for entry in sorted(entries, key=lambda entry: entry.name):

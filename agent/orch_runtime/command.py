@@ -49,7 +49,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         return keeper_main(words)
     if command in _ENTERING:
-        from orch_runtime.errors import KernelError  # noqa: PLC0415 -- see the top
+        from orch_kernel import KernelError  # noqa: PLC0415 -- see the top
         from orch_runtime.oci.sealed import run_from_readonly_mount  # noqa: PLC0415 -- see the top
 
         try:

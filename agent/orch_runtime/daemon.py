@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from orch_runtime import fdstore
+from orch_kernel import fdstore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import Unavailable

@@ -2,7 +2,6 @@
 
 RuntimeFailure                 anything below; `kind` is its name on the wire
   InvalidConfig                an OCI config or a plan is wrong; carries the JSON path (raised before anything changed)
-  KernelError                  a system call failed; carries call, path and errno
   NotFound                     no container of that id
   AlreadyExists                the id is in use by a container with another plan
   WrongState                   the container is not in a state that allows the request
@@ -15,7 +14,7 @@ RuntimeFailure                 anything below; `kind` is its name on the wire
 
 from __future__ import annotations
 
-import os
+from orch_kernel import KernelError
 
 
 class RuntimeFailure(Exception):
@@ -40,23 +39,6 @@ class InvalidConfig(RuntimeFailure):
     def details(self) -> dict[str, object]:
         """Return the JSON path."""
         return {"path": self.path}
-
-
-class KernelError(RuntimeFailure):
-    """A system call failed: which one, on what, and the kernel's reason."""
-
-    kind = "kernel"
-
-    def __init__(self, call: str, number: int, path: str = "") -> None:
-        subject = f" {path}" if path else ""
-        super().__init__(f"{call}{subject}: {os.strerror(number)} (errno {number})")
-        self.call = call
-        self.number = number
-        self.path = path
-
-    def details(self) -> dict[str, object]:
-        """Return call, errno and path."""
-        return {"call": self.call, "errno": self.number, "path": self.path}
 
 
 class ContainerNotFound(RuntimeFailure):
@@ -119,7 +101,7 @@ def _integer(value: object, otherwise: int) -> int:
     return value if isinstance(value, int) else otherwise
 
 
-def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFailure:
+def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFailure | KernelError:
     """Rebuild the error that the other side of the socket raised."""
     simple: dict[str, type[RuntimeFailure]] = {
         cls.kind: cls

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 
-from orch_runtime.errors import KernelError, SupervisorRefused
-from orch_runtime.kernel import process as kernel
+from orch_kernel import KernelError
+from orch_kernel import process as kernel
+from orch_runtime.errors import SupervisorRefused
 from orch_runtime.values import value
 
 TYPE_CHECKING = False

@@ -22,8 +22,7 @@ import socket
 import sys
 import time
 
-from orch_runtime import fdstore
-from orch_runtime.kernel import mounts, process
+from orch_kernel import fdstore, mounts, process
 from orch_runtime.log import ERROR, INFO, WARNING, log
 
 SUPERVISOR = "supervisor"

@@ -15,6 +15,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import compile_config
 from orch_runtime.daemon import DEFAULT_POOL_SIZE, SOCKET_NAME, keeper_argv
@@ -224,7 +225,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except StartFailed as failure:
         sys.stderr.write(f"orch-runtime: {failure}\n")
         return failure.exit_code
-    except RuntimeFailure as failure:
+    except (RuntimeFailure, KernelError) as failure:
         sys.stderr.write(f"orch-runtime: {failure}\n")
         return 1
 

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, TypeVar
 
+from orch_kernel import KernelError
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure, from_wire
 from orch_runtime.names import (
     EVENT_EXEC_STARTED,
@@ -209,7 +210,7 @@ def answer_of(message: Mapping[str, Any]) -> dict[str, Any]:
     return ok if isinstance(ok, dict) else {}
 
 
-def failure_of(error: Mapping[str, Any]) -> RuntimeFailure:
+def failure_of(error: Mapping[str, Any]) -> RuntimeFailure | KernelError:
     """Rebuild the failure of an error answer."""
     return from_wire(str(error.get("kind", "")), str(error.get("message", "")), dict(error))
 

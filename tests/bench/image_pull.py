@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import dockerd
 from playground_setup import summary
 
-from orch_runtime.kernel import process
+from orch_kernel import process
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 
 FOLDERS = ("/usr/bin", "/usr/lib/python3", "/usr/lib/x86_64-linux-gnu", "/usr/share")

@@ -11,7 +11,7 @@ import stat
 import sys
 from pathlib import Path
 
-from orch_runtime.kernel import mounts, process
+from orch_kernel import mounts, process
 
 UID = 64242
 NAME = "orch-ordinary"

@@ -21,18 +21,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from orch_kernel import KernelError, mounts
+from orch_kernel.fdstore import FdStore
+from orch_kernel.loop import Loop
+from orch_kernel.process import CLONE_NEWNET, unshare
 from orch_network import limits, store
 from orch_network.addresses import IPV4, IPV6, Family, format_address
 from orch_network.counters import Counters
 from orch_network.dns.resolver import Resolver
 from orch_network.dns.upstream import Upstream
-from orch_network.errors import KernelError, NetworkFailure
-from orch_network.keeper_store import KeeperStore
-from orch_network.kernel import netns, syscalls
+from orch_network.errors import NetworkFailure
+from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
-from orch_network.loop import Loop
 from orch_network.protocol import Endpoint, Network, PublishedPort, Remote, Service, Task, TaskAddress
 from orch_network.server.engine import NetworkController, NetworkPaths
 from orch_network.server.reconcile import reconcile, remove_everything, restore
@@ -102,8 +104,9 @@ class Faults:
             return OSError(errno.ENOSPC, "injected")
 
         self.wrap(NetlinkSocket, "send", refused)
-        for name in ("unshare_network", "bind_mount", "unmount"):
-            self.wrap(syscalls, name, refused)
+        self.wrap(netns, "unshare", refused)
+        for name in ("mount", "unmount"):
+            self.wrap(mounts, name, refused)
         self.wrap(netns, "write_sysctl", refused)
         disk = _Disk()
         for name in ("open", "write", "ftruncate", "rename", "unlink"):
@@ -131,7 +134,7 @@ def make_engine(root: str) -> NetworkController:
         places=NetworkPaths(root),
         loop=loop,
         store=store.WantedStore(f"{root}/wanted", lambda _path, failure: failures.append(failure)),
-        keeper=KeeperStore(None, failures.append),
+        keeper=FdStore(None, failures.append),
         resolver=Resolver(loop, Upstream(loop, "/dev/null"), counters),
         counters=counters,
     )
@@ -193,7 +196,7 @@ def play(engine: NetworkController, root: str, begin: int) -> None:
             try:
                 act(engine)
                 break
-            except (NetworkFailure, OSError):
+            except (NetworkFailure, KernelError, OSError):
                 continue
         else:
             raise AssertionError(f"act {number} fails again and again")
@@ -286,7 +289,7 @@ def forked(work: Callable[[], object], report: Path) -> int:
 
 def trial(folder: Path, faults: Faults) -> tuple[object, int]:
     """The story with one fault, on a node of its own: (what there is in the end, calls at the seam)."""
-    syscalls.unshare_network()
+    unshare(CLONE_NEWNET)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     # The same place each time: names of links follow from it.
     root = f"{folder}/node"
@@ -300,7 +303,7 @@ def trial(folder: Path, faults: Faults) -> tuple[object, int]:
         faults.install()
         try:
             engine = make_engine(root)
-        except (NetworkFailure, OSError):
+        except (NetworkFailure, KernelError, OSError):
             # The process ends with the reason, and the keeper starts another one.
             os._exit(_CUT)
         play(engine, root, 0)

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.netlab import inside
+from orch_kernel import KernelError
 from orch_network.datapath.rules import Ruleset
 from orch_network.datapath.tables import install, repair_elements
-from orch_network.errors import KernelError
 from orch_network.kernel.nftables import TYPE_INET_SERVICE, TYPE_IPV4_ADDR, Chain, ElementSet, Nftables
 from orch_network.limits import TABLE
 

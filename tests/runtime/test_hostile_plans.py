@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import RuntimeFailure
 from orch_runtime.plan import Plan
@@ -33,7 +34,7 @@ def test_tmpfs_target_creates_no_host_directory(
 ) -> None:
     """A target behind a link in /proc is not created on the host (like CVE-2024-45310)."""
     plan = _with_mount(node, "tmpfs", "tmpfs", f"{link}{tmp_path}/decoy")
-    with suppress(RuntimeFailure):
+    with suppress(RuntimeFailure, KernelError):
         client.run(plan)
         client.delete(plan["id"], force=True)
     assert not (tmp_path / "decoy").exists()
@@ -85,9 +86,9 @@ def test_init_and_exec_leak_nothing(node: RuntimeNode, client: RuntimeClient) ->
 def test_oversized_id_does_not_become_root(node: RuntimeNode, client: RuntimeClient, user: str) -> None:
     """An ID that does not fit into 32 bits fails the start (CVE-2024-40635)."""
     plan = node.plan(["id"], user=user)
-    with pytest.raises(RuntimeFailure):
+    with pytest.raises((RuntimeFailure, KernelError)):
         client.run(plan)
-    with suppress(RuntimeFailure):
+    with suppress(RuntimeFailure, KernelError):
         client.delete(plan["id"], force=True)
 
 
@@ -98,7 +99,7 @@ def test_global_sysctls_are_refused(node: RuntimeNode, name: str) -> None:
     def change(config: dict[str, Any]) -> None:
         config["linux"]["sysctl"][name] = "1"
 
-    with pytest.raises(RuntimeFailure, match="namespace"):
+    with pytest.raises((RuntimeFailure, KernelError), match="namespace"):
         node.plan(["true"], change=change)
 
 

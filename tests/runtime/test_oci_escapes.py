@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 
 import orch_runtime
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import calls, mounts, process
+from orch_kernel import KernelError, calls, mounts, process
 from runtime.oci_bundle import OciRoot
 
 _SYS_RENAMEAT2 = {"x86_64": 316, "aarch64": 276, "riscv64": 276}[os.uname().machine]

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from orch_kernel import process
+from orch_kernel.descriptors import P_PIDFD
 from orch_runtime.cgroups import read_cgroup_mounts
 from orch_runtime.cgroups.v2 import CgroupV2
-from orch_runtime.kernel import process
-from orch_runtime.kernel.descriptors import P_PIDFD
 from runtime.runtime_node import wait_for
 
 

@@ -234,7 +234,8 @@ def test_wards_and_their_descriptors(own_node: RuntimeNode, tmp_path: Path) -> N
     """An extra ward is started again when it dies, and gets back the descriptors it stored."""
     own_node.stop()
     program = (
-        "import os, sys, time; from orch_runtime.fdstore import FdStore; s = FdStore.inherited()\n"
+        "import os, sys, time; from orch_kernel.fdstore import FdStore; s = FdStore.from_environment()\n"
+        "s.restore()\n"
         f"open({str(tmp_path / 'log')!r}, 'a').write(f'{{os.getpid()}} {{sorted(s.restored)}}\\n')\n"
         "s.put('pipe', list(os.pipe())) if not s.restored else None\n"
         "time.sleep(60)\n"

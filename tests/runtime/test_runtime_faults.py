@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
-from orch_runtime.errors import KernelError, SupervisorRefused
+from orch_runtime.errors import SupervisorRefused
 from orch_runtime.supervisor.engine import MAX_IN_FLIGHT
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 

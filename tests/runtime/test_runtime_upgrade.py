@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from orch_runtime import daemon, fdstore
+from orch_kernel import fdstore
+from orch_runtime import daemon
 from orch_runtime.supervisor.container import STATE_VERSION
 from runtime.runtime_node import RuntimeNode, wait_for
 

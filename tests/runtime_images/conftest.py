@@ -11,9 +11,9 @@ import pytest
 from building import FolderBuilder
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.store import ImageStore
+from orch_kernel.descriptors import pidfd_open
 from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
-from orch_runtime.kernel.descriptors import pidfd_open
 
 BUSYBOX = shutil.which("busybox")
 

@@ -13,9 +13,9 @@ import pytest
 
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError
+from orch_kernel.mounts import mount
 from orch_model.volume_drivers import FileSystem
 from orch_proto import defaults
-from orch_runtime.kernel.mounts import mount
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
 

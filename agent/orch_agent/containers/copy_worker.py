@@ -23,9 +23,9 @@ from typing import IO, Any, BinaryIO
 
 from orch_agent.containers import attributes
 from orch_agent.id_ranges import IdShift
+from orch_kernel import KernelError
+from orch_kernel.mounts import filesystem_magic, open_in_root
 from orch_model.support.text import base_name
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel.mounts import filesystem_magic, open_in_root
 
 MAX_DEPTH = 400
 COPY_BYTES = 1 << 20

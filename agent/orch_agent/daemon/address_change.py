@@ -14,9 +14,9 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from orch_agent.host.membership import NodeMembership
+from orch_kernel import KernelError
 from orch_model.support import logs
 from orch_model.support.state_files import write_file
-from orch_network.errors import KernelError
 from orch_network.host.features import addresses_by_link
 from orch_rpc.addresses import parse_address
 

@@ -22,6 +22,7 @@ from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
+from orch_kernel import KernelError
 from orch_model.support import logs
 from orch_network.limits import PROXY_WARD
 from orch_proto import objects_pb2 as objects
@@ -309,7 +310,7 @@ class ClusterNode:
         """A failure does not end the daemon: its manager keeps serving, and the node reports itself unhealthy."""
         try:
             await asyncio.to_thread(self._ensure_keeper)
-        except (RuntimeFailure, OSError, subprocess.SubprocessError) as error:
+        except (RuntimeFailure, KernelError, OSError, subprocess.SubprocessError) as error:
             log.warning("keeper.not_started", why=str(error))
 
 

@@ -24,9 +24,9 @@ from orch_agent.network.desired_state import Here, network_wanted, services_on_n
 from orch_agent.network.mtu import interface_with, overhead_bytes, overlay_mtu
 from orch_agent.network.probe_packets import SMALL_BYTES, Packet
 from orch_agent.packet_client import PacketLink
+from orch_kernel import KernelError
 from orch_model.support import logs
 from orch_network import protocol
-from orch_network.errors import KernelError
 from orch_proto import node_pb2 as calls
 from orch_rpc.addresses import Address, parse_address
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from orch_network.kernel.syscalls import enter_network
+from orch_kernel.process import CLONE_NEWNET, setns
 
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ async def run_inside(namespace: Path, work: Callable[[], T]) -> T:
 
     def enter_and_work() -> T:
         with namespace.open("rb") as handle:
-            enter_network(handle.fileno())
+            setns(handle.fileno(), CLONE_NEWNET)
         return work()
 
     # The thread ends with the work, so that nobody else's work ever gets into the namespace.

@@ -14,10 +14,10 @@ from orch_agent.doctor.namespaces import run_inside
 from orch_agent.network import probe_packets
 from orch_agent.network.desired_state import Here, services_on_networks, spans_nodes
 from orch_agent.network.mtu import encryption_bytes, overhead_bytes
+from orch_kernel import KernelError
 from orch_model.network.addressing import data_path_ports
 from orch_network import limits
 from orch_network.dns.upstream import parse_resolv_conf
-from orch_network.errors import KernelError
 from orch_proto import node_pb2 as calls
 
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from orch_agent.host.routes import host_routes
+from orch_kernel import KernelError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_model.network.features import WIREGUARD
 from orch_model.platforms import normal_architecture
 from orch_model.support import logs
-from orch_network.errors import KernelError
 from orch_network.host.features import node_features
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types

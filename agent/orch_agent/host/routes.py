@@ -9,11 +9,11 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final
 
+from orch_kernel import KernelError
 from orch_model.network.routes import summarize
 from orch_model.support import logs
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Subnet
-from orch_network.errors import KernelError
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 

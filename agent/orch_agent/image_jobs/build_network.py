@@ -6,8 +6,6 @@ It has outbound access and DNS. The node's loopback, other networks and the clou
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import os
 import tempfile
 import threading
 from collections.abc import Callable
@@ -17,17 +15,17 @@ from typing import TypeVar
 
 from orch_agent.image_jobs import step_containers
 from orch_images.build_errors import BuildError
+from orch_kernel import KernelError, mounts
+from orch_kernel.process import CLONE_NEWNET, CLONE_NEWNS, setns, unshare
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_network.errors import NetworkFailure
-from orch_network.kernel import syscalls
 from orch_network.protocol import Network, Task, TaskAddress
 
 _Result = TypeVar("_Result")
 #: From the benchmarking range (RFC 2544). All builds can use the same, because each router translates addresses.
 _SUBNET, _GATEWAY, _ADDRESS = "198.19.255.248/29", "198.19.255.249", "198.19.255.250"
 _RESOLV_CONF = Path("/etc/resolv.conf")
-_CLONE_NEWNS, _MS_REC, _MS_SLAVE = 0x20000, 0x4000, 0x80000
 
 
 class RoutedBuildNetwork:
@@ -92,13 +90,12 @@ class RoutedBuildNetwork:
 
 def _enter(namespace: str, resolv_conf: str) -> None:
     """Moves this thread into the network, with its own resolv.conf: the node's name server may be on loopback."""
-    libc = ctypes.CDLL(None, use_errno=True)
     try:
         with Path(namespace).open("rb") as file:
-            syscalls.enter_network(file.fileno())
-        if libc.unshare(_CLONE_NEWNS) or libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC | _MS_SLAVE), None):
-            raise BuildError(f"cannot create a mount namespace for the download: {os.strerror(ctypes.get_errno())}")
+            setns(file.fileno(), CLONE_NEWNET)
+        unshare(CLONE_NEWNS)
+        mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_SLAVE)
         if _RESOLV_CONF.exists():
-            syscalls.bind_mount(resolv_conf, str(_RESOLV_CONF))
-    except NetworkFailure as error:
+            mounts.mount(resolv_conf, str(_RESOLV_CONF), "", mounts.MS_BIND)
+    except KernelError as error:
         raise BuildError(f"cannot enter the build's network: {error}; run orch doctor") from error

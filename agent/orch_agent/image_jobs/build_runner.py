@@ -20,6 +20,7 @@ from orch_images.build.runner import Output, StepCommand, StepMount
 from orch_images.build_errors import BuildError
 from orch_images.layers.merged import MergedTree, PathProblem
 from orch_images.layers.size_limit import LayerLimit
+from orch_kernel import KernelError
 from orch_proto import defaults
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.client import RuntimeClient
@@ -75,7 +76,7 @@ class RuntimeStepRunner:
             if not ended:
                 raise BuildError(f"the command was stopped after {self._timeout_s:g} s; split it, or make it quicker")
             return _exit_code(ended)
-        except RuntimeFailure as error:
+        except (RuntimeFailure, KernelError) as error:
             raise BuildError(f"the command could not be run: {error}") from error
         finally:
             os.close(read_fd)
@@ -135,7 +136,7 @@ class RuntimeStepRunner:
 
     def _forget(self, container_id: str) -> None:
         # If the runtime is away or never had it, there is nothing to forget; the node finds what is left.
-        with contextlib.suppress(RuntimeFailure), RuntimeClient(self._socket_path) as client:
+        with contextlib.suppress(RuntimeFailure, KernelError), RuntimeClient(self._socket_path) as client:
             client.delete(container_id, force=True)
 
 

@@ -17,10 +17,10 @@ from typing import Final
 from orch_agent.network import probe_packets
 from orch_agent.network.desired_state import Here
 from orch_agent.network.mtu import interface_with, overhead_bytes
+from orch_kernel import KernelError
 from orch_model.network.addressing import data_path_ports, port_problem
 from orch_model.support import logs
 from orch_network import limits
-from orch_network.errors import KernelError
 from orch_network.host.features import addresses_by_link
 from orch_rpc.errors import InvalidArgument
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_agent.packet_client import PacketLink
+from orch_kernel import KernelError
 from orch_model.network.published_ports import is_interface_name
 from orch_model.support import logs
 from orch_network import protocol
-from orch_network.errors import KernelError
 from orch_network.host.features import addresses_by_link
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects

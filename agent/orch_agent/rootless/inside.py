@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from orch_agent.rootless import slirp
-from orch_runtime.kernel import mounts, process
+from orch_kernel import mounts, process
 
 #: Below the run directory: what holds secrets or speaks of processes, neither of which may outlive us. The sockets
 #: beside them must be seen from outside, where a mount of ours is not.

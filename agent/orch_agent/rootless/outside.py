@@ -16,8 +16,7 @@ from pathlib import Path
 
 from orch_agent.rootless import id_maps, inside, slirp
 from orch_agent.rootless.errors import RootlessError
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import process
+from orch_kernel import KernelError, process
 
 NAMESPACES = (
     process.CLONE_NEWUSER

@@ -9,10 +9,10 @@ import threading
 from pathlib import Path
 
 from orch_agent.errors import TaskFailure
+from orch_kernel.user_namespace import in_user_namespace
 from orch_model.privileges import APPARMOR_PROFILE
 from orch_model.support import logs
 from orch_proto import types_pb2 as types
-from orch_runtime.kernel.user_namespace import in_user_namespace
 
 log = logs.get("task")
 

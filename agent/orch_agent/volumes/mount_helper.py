@@ -17,9 +17,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel.user_namespace import in_user_namespace
+from orch_kernel import KernelError, mounts
+from orch_kernel.user_namespace import in_user_namespace
 
 #: Flags of mount(2), with the options that set and clear them. "bind", "move" and "remount" are left out on purpose:
 #: they make the kernel ignore the type, which is what the node's policy judges.

@@ -6,7 +6,7 @@ import stat
 from typing import Self
 
 from orch_images.errors import ArchiveRefused
-from orch_runtime.kernel.user_namespace import in_user_namespace
+from orch_kernel.user_namespace import in_user_namespace
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _CACHED_DIRECTORIES = 32

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
+from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, mac_of, parse_address, parse_subnet
 from orch_network.datapath.balancing import Balancing, Changes
 from orch_network.datapath.rules import ROUTER_BACKENDS, ROUTER_PUBLISHED, Ruleset, router_ruleset
 from orch_network.datapath.tables import change_elements, install, repair_elements, repair_ruleset
-from orch_network.errors import KernelError
 from orch_network.kernel import conntrack
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network

@@ -11,11 +11,12 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from orch_kernel import KernelError
 from orch_network.addresses import family_of, mac_of
 from orch_network.datapath.address_family import Side, Uplink
 from orch_network.datapath.router import Router
 from orch_network.datapath.task_link import LinkPlace, TaskLink
-from orch_network.errors import Conflict, KernelError
+from orch_network.errors import Conflict
 from orch_network.kernel import netns, sublinks
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket

@@ -14,8 +14,9 @@ import errno
 import os
 from collections.abc import Collection, Iterable, Iterator
 
+from orch_kernel import KernelError
 from orch_network.addresses import IPV4, IPV6, family_of, format_address
-from orch_network.errors import Conflict, KernelError
+from orch_network.errors import Conflict
 from orch_network.kernel import netns, wireguard
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket

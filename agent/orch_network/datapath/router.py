@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Iterable, Mapping
 
+from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet
 from orch_network.datapath.address_family import Side, Uplink, covering, sides_of
@@ -18,7 +19,6 @@ from orch_network.datapath.mtu import repair_mtus
 from orch_network.datapath.overlay import Overlay, node_name
 from orch_network.datapath.routing import Routing
 from orch_network.datapath.task_link import LinkPlace, TaskLink, link_mac, link_name
-from orch_network.errors import KernelError
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request

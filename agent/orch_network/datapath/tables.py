@@ -6,8 +6,8 @@ import errno
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from orch_kernel import KernelError
 from orch_network.datapath.rules import Ruleset
-from orch_network.errors import KernelError
 from orch_network.kernel.nftables import Nftables, NftBatch
 from orch_network.limits import TABLE
 

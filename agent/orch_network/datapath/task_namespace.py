@@ -10,16 +10,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from orch_kernel import KernelError
+from orch_kernel.buffers import enlarge_buffers
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import task_ruleset
 from orch_network.datapath.tables import install, repair_ruleset
 from orch_network.datapath.task_link import LinkPlace
-from orch_network.errors import KernelError
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
-from orch_network.kernel.buffers import enlarge_buffers
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
 

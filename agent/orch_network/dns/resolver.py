@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from orch_kernel.loop import Loop, Timer
 from orch_network import limits
 from orch_network.counters import Counters
 from orch_network.datapath.task_namespace import ResolverSockets
@@ -16,7 +17,6 @@ from orch_network.dns import message, zone
 from orch_network.dns.cache import KeptAnswers
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.upstream import Upstream, UpstreamServers
-from orch_network.loop import Loop, Timer
 
 #: Queries of one task in a row, before others have their turn.
 _UDP_BURST = 32

@@ -14,12 +14,13 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from orch_kernel import KernelError
+from orch_kernel.loop import READ, WRITE, Loop, Timer
 from orch_network import limits
 from orch_network.addresses import parse_address
 from orch_network.dns import message
 from orch_network.dns.message import Query
-from orch_network.errors import InvalidRequest, KernelError
-from orch_network.loop import READ, WRITE, Loop, Timer
+from orch_network.errors import InvalidRequest
 
 #: Called once with the response (under the client's id) or None, and the outcome for the counter.
 Reply = Callable[[bytes | None, str], None]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, format_address
-from orch_network.errors import KernelError
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import wireguard
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket

@@ -6,9 +6,9 @@ import errno
 import socket
 from collections.abc import Callable
 
+from orch_kernel.loop import Loop
 from orch_network import limits
 from orch_network.kernel.netlink import NETLINK_NETFILTER
-from orch_network.loop import Loop
 
 _NFNLGRP_NFTABLES = 7  # linux/netfilter/nfnetlink.h
 _MAX_READS = 1024

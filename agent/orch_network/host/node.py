@@ -9,6 +9,7 @@ import errno
 import socket
 from collections.abc import Collection, Iterable, Mapping
 
+from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of, parse_address
 from orch_network.datapath.address_family import Uplink
@@ -17,7 +18,7 @@ from orch_network.datapath.digest import short_digest
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import NODE_PUBLISHED, NODE_PUBLISHED_AT, Ruleset, node_ruleset, port_words
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
-from orch_network.errors import KernelError, NetworkLimitExceeded
+from orch_network.errors import NetworkLimitExceeded
 from orch_network.host.port_reservations import PortClaims
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt

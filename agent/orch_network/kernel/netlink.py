@@ -12,8 +12,8 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from orch_network.errors import KernelError
-from orch_network.kernel.buffers import enlarge_buffers
+from orch_kernel import KernelError
+from orch_kernel.buffers import enlarge_buffers
 
 NETLINK_ROUTE = 0
 NETLINK_NETFILTER = 12
@@ -135,7 +135,7 @@ class NetlinkSocket:
                 for sequence, number, detail in self.read_acknowledgements(next(iter(pending.values())).what):
                     request = pending.pop(sequence, None)
                     if request is not None and number and number not in request.tolerated and failure is None:
-                        failure = KernelError(request.what, number, detail)
+                        failure = KernelError(request.what, number, reason=detail)
         if failure is not None:
             raise failure
 
@@ -166,7 +166,7 @@ class NetlinkSocket:
         try:
             size = self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
         except BlockingIOError as failure:
-            raise KernelError(what, errno.ENODATA, "the kernel did not answer") from failure
+            raise KernelError(what, errno.ENODATA, reason="the kernel did not answer") from failure
         except OSError as failure:
             raise KernelError(what, failure.errno or errno.EIO) from failure
         messages = []
@@ -186,7 +186,8 @@ class NetlinkSocket:
         found = []
         for kind, flags, sequence, body in self._receive(request.what):
             if sequence == wanted and kind == _NLMSG_ERROR:
-                raise KernelError(request.what, *_acknowledgement(flags, body))
+                number, detail = _acknowledgement(flags, body)
+                raise KernelError(request.what, number, reason=detail)
             if sequence == wanted:
                 found.append(body)
         return found
@@ -197,7 +198,7 @@ class NetlinkSocket:
             bodies, interrupted = self._dump_once(request)
             if not interrupted:
                 return bodies
-        raise KernelError(request.what, errno.EINTR, f"the table changed during each of {_DUMP_TRIES} dumps")
+        raise KernelError(request.what, errno.EINTR, reason=f"the table changed during each of {_DUMP_TRIES} dumps")
 
     def _dump_once(self, request: Request) -> tuple[list[bytes], bool]:
         wanted, data = self.frame(
@@ -217,7 +218,7 @@ class NetlinkSocket:
                     number, detail = _acknowledgement(flags, body)
                     if number in request.tolerated or number == 0:
                         return bodies, interrupted
-                    raise KernelError(request.what, number, detail)
+                    raise KernelError(request.what, number, reason=detail)
                 bodies.append(body)
 
 

@@ -17,8 +17,8 @@ import socket
 from collections.abc import Iterator
 from functools import cache
 
-from orch_network.errors import KernelError
-from orch_network.kernel import syscalls
+from orch_kernel import KernelError, mounts
+from orch_kernel.process import CLONE_NEWNET, setns, unshare
 
 _SIOCGSKNS = 0x894C
 _SELF = "/proc/thread-self/ns/net"
@@ -38,7 +38,7 @@ class Namespaces:
     @contextlib.contextmanager
     def inside(self, namespace_fd: int) -> Iterator[None]:
         """Run the body in another namespace. Not coming home ends the process: nothing after it would be right."""
-        syscalls.enter_network(namespace_fd)
+        setns(namespace_fd, CLONE_NEWNET)
         try:
             yield
         finally:
@@ -47,7 +47,7 @@ class Namespaces:
     @contextlib.contextmanager
     def inside_new(self) -> Iterator[int]:
         """Make a namespace and run the body in it; yields its fd, which the caller owns (closed if the body fails)."""
-        syscalls.unshare_network()
+        unshare(CLONE_NEWNET)
         namespace_fd = -1
         try:
             namespace_fd = os.open(_SELF, os.O_RDONLY | os.O_CLOEXEC)
@@ -70,7 +70,7 @@ class Namespaces:
 
     def _go_home(self) -> None:
         try:
-            syscalls.enter_network(self.home_fd)
+            setns(self.home_fd, CLONE_NEWNET)
         except KernelError as failure:
             os.write(2, f"orch-netd: cannot return to the node's network namespace: {failure}\n".encode())
             os._exit(70)
@@ -102,14 +102,14 @@ def namespace_of_socket(sock: socket.socket) -> int:
 def keep(namespace_fd: int, path: str) -> None:
     """Bind-mount a namespace at ``path`` so that it outlives this process."""
     os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o444))
-    syscalls.bind_mount(f"/proc/self/fd/{namespace_fd}", path)
+    mounts.mount(f"/proc/self/fd/{namespace_fd}", path, "", mounts.MS_BIND)
 
 
 def release(path: str) -> None:
     """Undo ``keep``, however often it was done; a path that is not there is fine."""
     while True:
         try:
-            syscalls.unmount(path)
+            mounts.unmount(path, mounts.MNT_DETACH | mounts.UMOUNT_NOFOLLOW)
         except KernelError as failure:
             if failure.number == errno.ENOENT:
                 return

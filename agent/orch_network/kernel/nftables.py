@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+from orch_kernel import KernelError
 from orch_network.addresses import IPV4, Family
-from orch_network.errors import KernelError
 from orch_network.kernel.netlink import (
     NETLINK_NETFILTER,
     NLM_F_APPEND,
@@ -282,7 +282,7 @@ class Nftables:
             for sequence, number, detail in netlink.read_acknowledgements(what):
                 if number:
                     netlink.drain()
-                    raise KernelError(what, number, detail)
+                    raise KernelError(what, number, reason=detail)
                 acknowledged = acknowledged or sequence == last_sequence
 
     # ---- readings --------------------------------------------------------------------------------------------------

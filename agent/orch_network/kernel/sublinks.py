@@ -10,7 +10,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from orch_network.errors import KernelError
+from orch_kernel import KernelError
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import (
     NLM_F_CREATE,

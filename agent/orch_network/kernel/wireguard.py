@@ -13,8 +13,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
+from orch_kernel import KernelError
 from orch_network.addresses import IPV4, Family, family_of
-from orch_network.errors import KernelError
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import (
     NLM_F_CREATE,

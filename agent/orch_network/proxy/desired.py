@@ -15,12 +15,12 @@ import os
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
+from orch_kernel.fdstore import FdStore
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, family_of, format_address, parse_address
 from orch_network.datapath.router import Router
 from orch_network.errors import InvalidRequest
 from orch_network.fields import Fields
-from orch_network.keeper_store import KeeperStore
 from orch_network.protocol import PublishedPort, to_json
 from orch_network.version import PROXY_VERSION_FILE
 
@@ -101,7 +101,7 @@ def is_the_proxys(port: PublishedPort, families: Collection[Family]) -> bool:
 class ProxyOrders:
     """The network process' side: tells the proxy what it wants, and the keeper whether there is to be a proxy."""
 
-    def __init__(self, folder: str, keeper: KeeperStore) -> None:
+    def __init__(self, folder: str, keeper: FdStore) -> None:
         self._folder = folder
         self._keeper = keeper
         self._told: tuple[ProxiedPort, ...] | None = None
@@ -122,13 +122,13 @@ class ProxyOrders:
         os.replace(f"{path}.new", path)
         self._told = wanted
         if wanted:
-            self._keeper.start_ward(limits.PROXY_WARD)
+            self._keeper.enable_process(limits.PROXY_WARD)
         else:
-            self._keeper.rest_ward(limits.PROXY_WARD)
+            self._keeper.disable_process(limits.PROXY_WARD)
 
     def remove(self) -> None:
         """Have no proxy, and leave nothing on disk."""
-        self._keeper.rest_ward(limits.PROXY_WARD)
+        self._keeper.disable_process(limits.PROXY_WARD)
         self._told = None
         for name in (FILE_NAME, PROXY_VERSION_FILE):
             with contextlib.suppress(FileNotFoundError):

@@ -22,12 +22,13 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
+from orch_kernel import KernelError
+from orch_kernel.fdstore import FdStore
+from orch_kernel.inotify import watch_folder
+from orch_kernel.loop import Loop
 from orch_network.errors import InvalidRequest, NetworkFailure
-from orch_network.keeper_store import KeeperStore
-from orch_network.kernel.inotify import watch_folder
 from orch_network.limits import PROXY_DRAIN_S
 from orch_network.log import ERROR, INFO, WARNING, write_event
-from orch_network.loop import Loop
 from orch_network.proxy.desired import FILE_NAME, ProxiedPort, read_ports
 from orch_network.proxy.header import header
 from orch_network.proxy.relay import Pipes, ProxiedConnection
@@ -54,7 +55,7 @@ class Listener:
 class Proxy:
     """Listens where it is told to, and passes on who comes."""
 
-    def __init__(self, folder: str, keeper: KeeperStore, loop: Loop) -> None:
+    def __init__(self, folder: str, keeper: FdStore, loop: Loop) -> None:
         self._folder = folder
         self._keeper = keeper
         self._loop = loop
@@ -142,7 +143,7 @@ class Proxy:
             self._failing.add(port.name)
             return
         self._failing.discard(port.name)
-        self._keeper.put(port.name, sock.fileno())
+        self._keeper.put(port.name, [sock.fileno()])
         self._listen(port, sock)
         write_event(INFO, "proxy.port_opened", port=port.published, address=port.host_ip or "any")
 
@@ -216,7 +217,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     os.makedirs(folder, mode=0o700, exist_ok=True)
     loop = Loop(lambda failure: write_event(ERROR, "proxy.error", why=f"{type(failure).__name__}: {failure}"))
-    keeper = KeeperStore.from_environment(lambda failure: write_event(WARNING, "proxy.keeper_lost", why=failure))
+    keeper = FdStore.from_environment(lambda failure: write_event(WARNING, "proxy.keeper_lost", why=failure))
     proxy = Proxy(folder, keeper, loop)
     handover = os.eventfd(0)
     signal.signal(signal.SIGUSR1, lambda _number, _frame: os.eventfd_write(handover, 1))
@@ -239,13 +240,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if keeper.fileno() >= 0:
         loop.watch(keeper.fileno(), lambda _events: loop.stop())  # it has died; the next one starts another of us
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
-    kept = keeper.receive_all()
+    kept = {name: fds[0] for name, fds in keeper.restore().items() if fds}
     loop.soon(lambda: proxy.adopt(kept))
     gc.collect()
     gc.freeze()
     try:
         loop.run()
-    except NetworkFailure as failure:
+    except (NetworkFailure, KernelError) as failure:
         write_event(ERROR, "proxy.ended", why=failure)
         return 1
     return 0

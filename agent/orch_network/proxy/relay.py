@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable
 from typing import Final
 
-from orch_network.loop import Loop
+from orch_kernel.loop import Loop
 
 #: Room of a pipe: what is moved by one call. A page of it is used per packet, however small.
 PIPE_BYTES: Final = 1 << 20

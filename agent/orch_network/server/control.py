@@ -13,11 +13,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from orch_kernel import KernelError
+from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.loop import Loop
 from orch_network import limits, protocol
 from orch_network.counters import Counters
 from orch_network.errors import InvalidRequest, NetworkFailure
-from orch_network.kernel.buffers import enlarge_buffers
-from orch_network.loop import Loop
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ class ControlServer:
             answer = self._perform(request)
             afterwards = answer.afterwards
             packet = protocol.encode({"seq": seq, "ok": answer.value})
-        except NetworkFailure as failure:
+        except (NetworkFailure, KernelError) as failure:
             self._counters.failed(failure.kind)
             packet = protocol.encode({"seq": seq, "error": {"kind": failure.kind, "message": str(failure)[:4096]}})
         except Exception as failure:

@@ -16,6 +16,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from orch_kernel import KernelError
+from orch_kernel.fdstore import FdStore
+from orch_kernel.loop import Loop, Timer
 from orch_network import limits
 from orch_network.addresses import IPV6, family_of, parse_address
 from orch_network.counters import Counters
@@ -40,13 +43,11 @@ from orch_network.datapath.task_namespace import (
 from orch_network.dns.resolver import DnsView, Resolver
 from orch_network.dns.upstream import UpstreamServers
 from orch_network.dns.zone import Zone
-from orch_network.errors import Conflict, InvalidRequest, KernelError, NetworkLimitExceeded, UnknownObject
+from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded, UnknownObject
 from orch_network.host.node import NodeSide, free_uplink, uplink_name
 from orch_network.host.publishing import Publishing
-from orch_network.keeper_store import KeeperStore
 from orch_network.kernel import netns, vxlan
 from orch_network.kernel.netlink import NetlinkSocket
-from orch_network.loop import Loop, Timer
 from orch_network.protocol import Network, Task
 from orch_network.proxy.desired import ProxyOrders
 from orch_network.server.cluster_subnets import ClusterSubnets
@@ -100,7 +101,7 @@ class NetworkController:
         places: NetworkPaths,
         loop: Loop,
         store: WantedStore,
-        keeper: KeeperStore,
+        keeper: FdStore,
         resolver: Resolver,
         counters: Counters,
     ) -> None:
@@ -392,8 +393,8 @@ class NetworkController:
     def _hand_over(self, task_id: str) -> None:
         sockets = self.resolver.sockets_of(task_id)
         if sockets is not None:
-            self.keeper.put(f"dns-udp+{task_id}", sockets.udp.fileno())
-            self.keeper.put(f"dns-tcp+{task_id}", sockets.tcp.fileno())
+            self.keeper.put(f"dns-udp+{task_id}", [sockets.udp.fileno()])
+            self.keeper.put(f"dns-tcp+{task_id}", [sockets.tcp.fileno()])
 
     def detach(self, task_id: str) -> None:
         """Drop every hold on a task's namespace; the kernel takes links down in its own time, many at once."""

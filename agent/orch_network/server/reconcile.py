@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 
+from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.mtu import repair_mtus
@@ -29,7 +30,7 @@ from orch_network.datapath.task_namespace import (
     open_resolver_sockets,
 )
 from orch_network.dns.zone import Zone
-from orch_network.errors import KernelError, NetworkFailure
+from orch_network.errors import NetworkFailure
 from orch_network.fields import Fields
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
@@ -159,7 +160,7 @@ def _steps(engine: NetworkController) -> list[Step]:
 def _run(engine: NetworkController, step: Step) -> list[Repair]:
     try:
         repairs = [Repair(kind, detail) for kind, detail in step()]
-    except (NetworkFailure, OSError) as failure:
+    except (NetworkFailure, KernelError, OSError) as failure:
         engine.counters.failed("reconcile")
         repairs = [Repair("failed", str(failure))]
     for repair in repairs:

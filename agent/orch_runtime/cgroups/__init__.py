@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 
+from orch_kernel import KernelError
+from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.cgroups.interface import CgroupBackend
-from orch_runtime.errors import KernelError, SupervisorRefused
-from orch_runtime.kernel.user_namespace import in_user_namespace
+from orch_runtime.errors import SupervisorRefused
 from orch_runtime.log import WARNING, log
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 
-from orch_runtime.errors import KernelError, SupervisorRefused
+from orch_kernel import KernelError
+from orch_runtime.errors import SupervisorRefused
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import errno
 import os
 from abc import ABC, abstractmethod
 
-from orch_runtime.errors import KernelError
+from orch_kernel import KernelError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

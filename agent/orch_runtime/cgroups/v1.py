@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
+from orch_kernel import KernelError
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
     list_groups,
@@ -16,7 +17,6 @@ from orch_runtime.cgroups.interface import (
     swap_warnings,
     write_file,
 )
-from orch_runtime.errors import KernelError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

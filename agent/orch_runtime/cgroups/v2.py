@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from orch_kernel import KernelError
+from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
     list_groups,
@@ -15,8 +17,6 @@ from orch_runtime.cgroups.interface import (
     swap_warnings,
     write_file,
 )
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel.user_namespace import in_user_namespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -155,8 +155,8 @@ class CgroupV2(CgroupBackend):
         if not rules:
             return []
         # Only where there are rules, and not on v1: the OCI command line waits for every module.
+        from orch_kernel.bpf import replace_device_program  # noqa: PLC0415
         from orch_runtime.cgroups.device_filter import assemble  # noqa: PLC0415
-        from orch_runtime.kernel.bpf import replace_device_program  # noqa: PLC0415
 
         try:
             replace_device_program(folder, assemble(rules))

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 
+from orch_kernel import KernelError, mounts
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts
 
 
 def request_profile(name: str | None) -> None:

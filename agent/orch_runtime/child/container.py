@@ -16,6 +16,8 @@ import marshal
 import os
 import socket
 
+from orch_kernel import KernelError
+from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, rootfs, stage, terminal, userns
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.init import run_init
@@ -28,8 +30,6 @@ from orch_runtime.child.steps import (
     set_oom_score,
     set_sysctls,
 )
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import process as kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,10 +7,9 @@ import errno
 import os
 import stat
 
+from orch_kernel import KernelError, mounts
+from orch_kernel import process as kernel
 from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel import process as kernel
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 

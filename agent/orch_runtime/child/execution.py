@@ -6,11 +6,11 @@ import json
 import os
 import select
 
+from orch_kernel import KernelError
+from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules, set_oom_score
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import process as kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,11 +7,10 @@ import os
 import resource
 import stat
 
+from orch_kernel import KernelError, mounts
+from orch_kernel import process as kernel
+from orch_kernel.seccomp import load_filter
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel import process as kernel
-from orch_runtime.kernel.seccomp import load_filter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

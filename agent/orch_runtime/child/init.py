@@ -10,7 +10,7 @@ import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps
 import os
 from collections.abc import Callable
 
-from orch_runtime.kernel import process as kernel
+from orch_kernel import process as kernel
 
 # Sent by the kernel about ourselves, not by people to the program.
 _NOT_FORWARDED = (17, 21, 22)

@@ -10,9 +10,9 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
 import os
 
+from orch_kernel import process as kernel
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.kernel import process as kernel
 
 #: Tells the reaper to kill the check. The supervisor has no handler for it that a new fork could inherit.
 ABORT_SIGNAL: int = _signal.SIGALRM

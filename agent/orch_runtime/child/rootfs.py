@@ -9,11 +9,10 @@ from __future__ import annotations
 import errno
 import os
 
+from orch_kernel import KernelError, mounts, process
+from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.stage import EMPTY_FOLDER, NULL_DEVICE, ROOT_MOUNT_POINT, stage_directory
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts, process
-from orch_runtime.kernel.user_namespace import in_user_namespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import stat
 
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel.user_namespace import in_user_namespace
+from orch_kernel import mounts
+from orch_kernel.user_namespace import in_user_namespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

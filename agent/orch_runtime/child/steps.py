@@ -8,10 +8,9 @@ import os
 import struct
 import sys
 
+from orch_kernel import KernelError, calls, mounts
+from orch_kernel import process as kernel
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import calls, mounts
-from orch_runtime.kernel import process as kernel
 
 _SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
 

@@ -8,8 +8,8 @@ import os
 import struct
 import termios
 
+from orch_kernel import mounts
 from orch_runtime.child.failure import SetupFailed
-from orch_runtime.kernel import mounts
 
 _TIOCGPTPEER = 0x5441  # include/uapi/asm-generic/ioctls.h
 _TIOCSPTLCK = 0x40045431

@@ -9,12 +9,11 @@ from __future__ import annotations
 import errno
 import os
 
+from orch_kernel import KernelError, mounts
+from orch_kernel import process as kernel
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.rootfs import open_rootfs
 from orch_runtime.child.stage import stage_directory
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel import process as kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

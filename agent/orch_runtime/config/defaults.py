@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from orch_runtime.kernel.user_namespace import highest_group
+from orch_kernel.user_namespace import highest_group
 
 # Docker's default set. Device rules contain MKNOD; each network's router contains NET_RAW (docs/runtime.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (

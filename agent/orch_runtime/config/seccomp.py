@@ -6,11 +6,11 @@ import ctypes
 import errno
 import os
 
+from orch_kernel.descriptors import memfd_create
+from orch_kernel.seccomp import NEW_LISTENER
 from orch_runtime.config.filter_compaction import compact
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig, SupervisorRefused
-from orch_runtime.kernel.descriptors import memfd_create
-from orch_runtime.kernel.seccomp import NEW_LISTENER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -6,11 +6,12 @@ import errno
 import os
 import time
 
+from orch_kernel import KernelError
 from orch_runtime.cgroups import open_hierarchy
 from orch_runtime.cgroups.interface import CgroupBackend, read_file, write_file
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.config.resources import read_limits
-from orch_runtime.errors import InvalidConfig, KernelError, SupervisorRefused
+from orch_runtime.errors import InvalidConfig, SupervisorRefused
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import stat
 
+from orch_kernel import mounts
 from orch_runtime.child.rootfs import open_existing
-from orch_runtime.kernel import mounts
 
 _CHUNK_BYTES = 1 << 20
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import _socket  # the C module: see child.steps
 import os
 
+from orch_kernel import process as kernel
 from orch_runtime.capabilities import last_capability
 from orch_runtime.child import execute, identity
 from orch_runtime.child.steps import join_cgroups, keep_only
 from orch_runtime.errors import InvalidConfig, WrongState
-from orch_runtime.kernel import process as kernel
 from orch_runtime.oci import program
 from orch_runtime.oci.cgroup import ContainerCgroup
 from orch_runtime.oci.config.process import ProcessSpec

@@ -10,12 +10,11 @@ import errno
 import os
 import stat
 
+from orch_kernel import KernelError, mounts, process
+from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.rootfs import make_device, make_readonly, open_existing
 from orch_runtime.child.stage import default_devices, default_links, open_host_device
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts, process
-from orch_runtime.kernel.user_namespace import in_user_namespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

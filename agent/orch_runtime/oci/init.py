@@ -11,12 +11,12 @@ import _socket  # the C module: see child.steps
 import os
 import sys
 
+from orch_kernel import KernelError, mounts
+from orch_kernel import process as kernel
 from orch_runtime.child import execute, identity
 from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.steps import join_cgroups, keep_only, loopback_up, set_names, set_sysctls
-from orch_runtime.errors import KernelError, StartFailed
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel import process as kernel
+from orch_runtime.errors import StartFailed
 from orch_runtime.oci import filesystem, program
 from orch_runtime.oci.config.spec import CLONE_NEWTIME, NAMESPACES, ContainerSpec
 from orch_runtime.values import read_json, value, write_json

@@ -7,11 +7,12 @@ import os
 import pwd
 import time
 
+from orch_kernel import KernelError
+from orch_kernel import process as kernel
+from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.capabilities import last_capability
 from orch_runtime.child.steps import join_cgroups
-from orch_runtime.errors import InvalidConfig, KernelError, RuntimeFailure, StartFailed
-from orch_runtime.kernel import process as kernel
-from orch_runtime.kernel.user_namespace import in_user_namespace
+from orch_runtime.errors import InvalidConfig, RuntimeFailure, StartFailed
 from orch_runtime.oci import filesystem, init
 from orch_runtime.oci.cgroup import ContainerCgroup
 from orch_runtime.oci.config.process import no_effect
@@ -209,7 +210,7 @@ class Launcher:
             cgroup.create()
             if cgroup.processes():
                 raise InvalidConfig("linux.cgroupsPath", f"{path} has processes already: give each container its own")
-        except (RuntimeFailure, OSError) as error:
+        except (RuntimeFailure, KernelError, OSError) as error:
             if isinstance(error, InvalidConfig) or not (os.geteuid() or in_user_namespace()):
                 raise
             # As other runtimes have it: without root there is mostly no group to be had.
@@ -263,7 +264,7 @@ class Launcher:
             try:
                 self._cgroup.kill()
                 self._cgroup.remove()
-            except RuntimeFailure as failure:
+            except (RuntimeFailure, KernelError) as failure:
                 self.warnings.append(str(failure))
             hooks = self.spec.hooks.get("poststop", ()) if self.pid else ()
             if hooks:

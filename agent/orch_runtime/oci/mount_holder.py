@@ -12,9 +12,9 @@ import os
 import select
 import sys
 
+from orch_kernel.descriptors import pidfd_open
 from orch_runtime.child.steps import keep_only
 from orch_runtime.errors import StartFailed
-from orch_runtime.kernel.descriptors import pidfd_open
 
 
 def hold_mounts(channel: _socket.socket, pid: int) -> None:

@@ -7,8 +7,8 @@ import errno
 import os
 import struct
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import process as kernel
+from orch_kernel import KernelError
+from orch_kernel import process as kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

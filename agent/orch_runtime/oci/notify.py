@@ -10,7 +10,7 @@ import _socket  # the C module: see child.steps
 import os
 import select
 
-from orch_runtime.kernel.descriptors import pidfd_open
+from orch_kernel.descriptors import pidfd_open
 from orch_runtime.oci.config.mount_options import OciMount
 from orch_runtime.values import replace
 

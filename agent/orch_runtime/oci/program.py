@@ -8,12 +8,11 @@ import resource
 import stat
 import struct
 
+from orch_kernel import KernelError, mounts
+from orch_kernel import process as kernel
 from orch_runtime.child import execute, identity
 from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 from orch_runtime.child.steps import load_no_more_modules
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import mounts
-from orch_runtime.kernel import process as kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ def load_modules(spec: ProcessSpec, console_fd: int, seccomp: Filter | None) -> 
     if console_fd >= 0:
         __import__("orch_runtime.child.terminal")
     if seccomp is not None:
-        __import__("orch_runtime.kernel.seccomp")
+        __import__("orch_kernel.seccomp")
     if spec.io_priority is not None or spec.scheduler is not None:
         __import__("orch_runtime.oci.config.scheduling")
     load_no_more_modules()
@@ -171,7 +170,7 @@ def become(
 
 
 def _load(seccomp: Filter, channel: _socket.socket) -> None:
-    from orch_runtime.kernel.seccomp import load_filter  # noqa: PLC0415 -- see load_modules
+    from orch_kernel.seccomp import load_filter  # noqa: PLC0415 -- see load_modules
 
     listener = load_filter(*seccomp)
     if listener >= 0:

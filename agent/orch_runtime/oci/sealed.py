@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 
-from orch_runtime.kernel import mounts
+from orch_kernel import mounts
 
 _OWN = "/proc/self/exe"
 _BEGIN_AGAIN = "import sys; sys.path.insert(0, sys.argv.pop(1)); from orch_runtime.command import run; run()"

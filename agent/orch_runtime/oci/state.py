@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import os
 
+from orch_kernel import KernelError
+from orch_kernel.descriptors import pidfd_open, pidfd_send_signal
 from orch_runtime.config.parts import check_id
-from orch_runtime.errors import ContainerExists, ContainerNotFound, InvalidConfig, KernelError
-from orch_runtime.kernel.descriptors import pidfd_open, pidfd_send_signal
+from orch_runtime.errors import ContainerExists, ContainerNotFound, InvalidConfig
 from orch_runtime.values import read_json, value, write_json
 
 TYPE_CHECKING = False

@@ -11,12 +11,11 @@ import os
 import socket
 import time
 
+from orch_kernel import KernelError, process
+from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.fdstore import received
 from orch_runtime.child import container as container_child
-from orch_runtime.errors import KernelError
-from orch_runtime.fdstore import received
 from orch_runtime.keeper import start_time
-from orch_runtime.kernel import process
-from orch_runtime.kernel.buffers import enlarge_buffers
 from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.demand import StartRate
 from orch_runtime.supervisor.failures import log_failure
@@ -26,9 +25,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from orch_kernel.loop import Loop
     from orch_runtime.cgroups import CgroupBackend
     from orch_runtime.plan import Plan, StagePlan
-    from orch_runtime.supervisor.loop import Loop
 
 _NAMESPACES = {
     "pid": process.CLONE_NEWPID,
@@ -257,7 +256,7 @@ class ChildPool:
         def look() -> None:
             self._looks_at = float("inf")
 
-        self._loop.later(delay_s, look)
+        self._loop.after(delay_s, look)
 
     def seed(self, stages: list[StagePlan], stage_key: str) -> None:
         """Say which stages to prepare before any request has come."""
@@ -284,7 +283,7 @@ class ChildPool:
         if attempt == 12:
             log(WARNING, f"supervisor: group {cgroup} cannot be removed; the next start sweeps it")
             return
-        self._loop.later(0.002 * (1 << min(attempt, 9)), lambda: self.remove_group(cgroup, attempt + 1))
+        self._loop.after(0.002 * (1 << min(attempt, 9)), lambda: self.remove_group(cgroup, attempt + 1))
 
     def empty(self) -> None:
         """End all pooled children, and make no more."""

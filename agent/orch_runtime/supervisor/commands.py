@@ -11,9 +11,9 @@ import json
 import os
 import select
 
+from orch_kernel.descriptors import P_PIDFD
 from orch_runtime.child.reaper import ABORT_SIGNAL
 from orch_runtime.keeper import start_time
-from orch_runtime.kernel.descriptors import P_PIDFD
 from orch_runtime.supervisor.files import replace_file
 
 TYPE_CHECKING = False
@@ -63,11 +63,11 @@ class RunningCommand:
             self._timed_out = True
             if has_reaper:
                 os.kill(self.pid, ABORT_SIGNAL)
-                self._loop.later(HANG_UP_S, lambda: self.signal(9))
+                self._loop.after(HANG_UP_S, lambda: self.signal(9))
             else:
                 self.signal(9)
 
-        self._loop.later(timeout_ms / 1000, on_timeout)
+        self._loop.after(timeout_ms / 1000, on_timeout)
 
     def _on_output(self, _events: int) -> None:
         while self._output >= 0:
@@ -101,7 +101,7 @@ class RunningCommand:
     def hang_up(self) -> None:
         """Whoever ran the command is gone: it is told, and killed if it does not end."""
         self.signal(1)
-        self._loop.later(HANG_UP_S, lambda: self.signal(9))
+        self._loop.after(HANG_UP_S, lambda: self.signal(9))
 
     def _on_end(self, _events: int) -> None:
         self._loop.forget(self._pidfd)

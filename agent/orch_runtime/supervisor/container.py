@@ -11,8 +11,8 @@ import errno
 import json
 import shutil
 
+from orch_kernel import KernelError
 from orch_runtime import names
-from orch_runtime.errors import KernelError
 from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 from orch_runtime.supervisor.files import replace_file
@@ -21,10 +21,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from orch_kernel.loop import Loop
     from orch_runtime.plan import Plan
     from orch_runtime.supervisor.children import Child
     from orch_runtime.supervisor.logs import LogPump
-    from orch_runtime.supervisor.loop import Loop
 
 #: Raised with each change that an older supervisor would misread; what this one does not know it leaves out. Files of
 #: each version are in tests/runtime/states, and are adopted by every later one. Before 1 there was no number.
@@ -184,7 +184,7 @@ class StateWriter:
                 return
             if not self.waiting:
                 log_failure("the state of a container is written when it can be", error)
-                self._loop.later(RETRY_S, self._save_again)
+                self._loop.after(RETRY_S, self._save_again)
             self.waiting[container.id] = container
 
     def _save_again(self) -> None:

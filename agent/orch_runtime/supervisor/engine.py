@@ -9,6 +9,8 @@ import os
 import time
 import zlib
 
+from orch_kernel import KernelError
+from orch_kernel.descriptors import pidfd_send_signal
 from orch_runtime import names
 from orch_runtime.cgroups.changing import change_limits
 from orch_runtime.child.container import START, START_ERROR_FILE
@@ -17,13 +19,11 @@ from orch_runtime.errors import (
     ContainerExists,
     ContainerNotFound,
     InvalidConfig,
-    KernelError,
     RuntimeFailure,
     StartFailed,
     SupervisorRefused,
     WrongState,
 )
-from orch_runtime.kernel.descriptors import pidfd_send_signal
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
@@ -36,10 +36,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from orch_kernel.fdstore import FdStore
+    from orch_kernel.loop import Loop
     from orch_runtime.cgroups import CgroupBackend
-    from orch_runtime.fdstore import FdStore
     from orch_runtime.plan import LimitsPlan, Plan
-    from orch_runtime.supervisor.loop import Loop
 
 MAX_CONTAINERS = 4096
 MAX_IN_FLIGHT = 6
@@ -144,7 +144,7 @@ class Supervisor:
         self._starting.discard(container)
         if self._queue:
             # Not a direct call: a long queue of starts that all fail would exceed the recursion limit.
-            self.loop.later(0, self._start_queued)
+            self.loop.after(0, self._start_queued)
 
     def _begin(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
         plan = {**plan, "process": restrict_mknod(plan["process"], self.cgroups)}
@@ -199,7 +199,7 @@ class Supervisor:
             if rules and child.device_rules != rules:
                 container.warnings += self.cgroups.set_limits(container.cgroup, {"devices": rules})
             then()
-        except (RuntimeFailure, OSError) as error:
+        except (RuntimeFailure, KernelError, OSError) as error:
             self._abort(container, error)
 
     def _commit(self, container: Container, request: bytes, *, start: bool) -> None:
@@ -312,13 +312,13 @@ class Supervisor:
             entries = self.journal.read()
         except OSError as error:
             log_failure("reading the exit journal, which is tried again", error)
-            self.loop.later(RETRY_S, self.read_exits)
+            self.loop.after(RETRY_S, self.read_exits)
             return
         for entry in entries:
             self.apply_exit(*entry)
         offset = self.journal.consumed()
         if offset and not self._states.waiting:
-            from orch_runtime import fdstore  # noqa: PLC0415 -- once per thousand exits
+            from orch_kernel import fdstore  # noqa: PLC0415 -- once per thousand exits
 
             fdstore.send(self.store.channel, {"op": "consumed", "offset": offset})
 

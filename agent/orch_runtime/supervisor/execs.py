@@ -12,11 +12,11 @@ import os
 import socket
 import time
 
+from orch_kernel import process
 from orch_runtime import names
 from orch_runtime.child.execution import run_exec_child
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
-from orch_runtime.kernel import process
 from orch_runtime.supervisor.commands import RECORD_PREFIX, KeptCommand, RunningCommand
 from orch_runtime.supervisor.container import read_request
 from orch_runtime.supervisor.engine import unix_ms

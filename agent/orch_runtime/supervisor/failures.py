@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orch_kernel import KernelError
 from orch_runtime.errors import RuntimeFailure
 from orch_runtime.log import ERROR, log
 
@@ -10,5 +11,5 @@ RETRY_S = 0.5
 
 def log_failure(text: str, error: BaseException) -> None:
     """Write a failure to the keeper's log."""
-    kind = "" if isinstance(error, RuntimeFailure) else f"{type(error).__name__}: "
+    kind = "" if isinstance(error, (RuntimeFailure, KernelError)) else f"{type(error).__name__}: "
     log(ERROR, f"supervisor: {text}: {kind}{error}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from orch_runtime.errors import KernelError
+from orch_kernel import KernelError
 
 
 def replace_file(path: str, data: bytes) -> None:

@@ -12,8 +12,8 @@ import os
 import select
 import socket
 
-from orch_runtime import fdstore, names
-from orch_runtime.kernel import process
+from orch_kernel import fdstore, process
+from orch_runtime import names
 from orch_runtime.supervisor.failures import log_failure
 
 TYPE_CHECKING = False

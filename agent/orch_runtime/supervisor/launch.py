@@ -6,8 +6,9 @@ import marshal
 import os
 import resource
 
+from orch_kernel import KernelError
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.errors import InvalidConfig, KernelError, SupervisorRefused
+from orch_runtime.errors import InvalidConfig, SupervisorRefused
 from orch_runtime.id_maps import IdMap, open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all

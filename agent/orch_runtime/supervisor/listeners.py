@@ -16,9 +16,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from orch_kernel.loop import Loop
     from orch_runtime.supervisor.container import Container
     from orch_runtime.supervisor.engine import Supervisor
-    from orch_runtime.supervisor.loop import Loop
 
 MAX_LISTENERS = 64
 _PREFIX = "attach:"

@@ -12,15 +12,14 @@ import json
 import os
 import time
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import process
+from orch_kernel import KernelError, process
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from orch_kernel.loop import Loop
     from orch_runtime.supervisor.listeners import AttachedClient
-    from orch_runtime.supervisor.loop import Loop
 
 LINE_BYTES = 16384
 _READ_BYTES = 65536
@@ -171,7 +170,7 @@ class LogPump:
         while stream is not None:
             if rounds == _ROUNDS and not at_end:
                 # One chatty container must not starve the others; the edge is gone, so come back by timer.
-                self._loop.later(0, lambda: self._pump(fd, at_end=False))
+                self._loop.after(0, lambda: self._pump(fd, at_end=False))
                 return
             rounds += 1
             try:
@@ -231,7 +230,7 @@ class LogPump:
                 self._pump(pipe, at_end=True)
                 os.write(self._terminal_pipe, data)
             self._pump(pipe, at_end=False)
-        self._loop.later(0, lambda: self._read_terminal(_ROUNDS))
+        self._loop.after(0, lambda: self._read_terminal(_ROUNDS))
 
     def finish(self) -> None:
         """Write what is left in the pipes, unfinished lines too, and close everything."""

@@ -8,17 +8,17 @@ import os
 import select
 import socket
 import sys
+import traceback
 
-from orch_runtime import fdstore
+from orch_kernel import fdstore, process
+from orch_kernel.loop import Loop
 from orch_runtime.cgroups import open_backend
 from orch_runtime.keeper import Complaints
-from orch_runtime.kernel import process
 from orch_runtime.log import INFO, log
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.engine import Supervisor
 from orch_runtime.supervisor.execs import Execs
 from orch_runtime.supervisor.handover import inherit, leave_estate
-from orch_runtime.supervisor.loop import Loop
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.recovery import recover
 from orch_runtime.supervisor.server import SupervisorServer
@@ -66,22 +66,29 @@ def _on_keeper(engine: Supervisor, channel: socket.socket) -> None:
     engine.read_exits()
 
 
+def _log_callback_error(error: Exception) -> None:
+    sys.stderr.write("supervisor: a callback failed\n")
+    traceback.print_exception(error)
+    sys.stderr.flush()
+
+
 def main(arguments: list[str]) -> int:
     """Run as a ward of the keeper: --root ROOT --cgroup-parent PARENT [--pool N]."""
     sys.stderr = Complaints()
     options = dict(zip(arguments[::2], arguments[1::2], strict=True))
     root = options["--root"]
-    store = fdstore.FdStore.inherited()
-    if store is None:
+    store = fdstore.FdStore.from_environment()
+    if store.fileno() < 0:
         sys.stderr.write("supervisor: it is started by the keeper, which gives it descriptor 3\n")
         return 2
+    store.restore()
     process.prctl(process.PR_SET_DUMPABLE, 0)
     if not _await_turn(root, store.channel):
         return 0
     inherit(root, store)
     base = f"{root}/stage"
     os.makedirs(base, 0o700, exist_ok=True)
-    loop = Loop()
+    loop = Loop(_log_callback_error)
     cgroups = open_backend(options["--cgroup-parent"])
     pool = ChildPool(loop, cgroups, base, int(options.get("--pool", "4")))
     engine = Supervisor(root, loop, cgroups, pool, store)
@@ -92,7 +99,7 @@ def main(arguments: list[str]) -> int:
     server = SupervisorServer(loop, listener, operations.handlers)
     operations.server = server
     engine.publish = server.publish
-    loop.on_idle = pool.refill
+    loop.on_quiet = pool.refill
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(engine, store.channel), select.EPOLLIN)
     # Forks share this memory: a collection would write to every object and unshare it.
     gc.collect()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 
-from orch_runtime import fdstore, names
+from orch_kernel import KernelError, fdstore
+from orch_runtime import names
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused
 from orch_runtime.supervisor.files import close_all
@@ -274,13 +275,13 @@ class Operations:
         for container in alive:
             try:
                 engine.delete(container, lambda gone=container.id: one_gone(gone), force=True)  # type: ignore[misc]
-            except RuntimeFailure:
+            except (RuntimeFailure, KernelError):
                 one_gone(container.id)
 
     def _finish_shutdown(self, connection: ClientConnection, seq: int, attempt: int) -> None:
         left = [name for name in self.engine.cgroups.names() if not self.engine.cgroups.remove(name)]
         if left and attempt < 200:
-            self.engine.loop.later(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))
+            self.engine.loop.after(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))
             return
         self.engine.cgroups.remove_parent()
         self._answer(connection, seq, {"left": left})

@@ -6,11 +6,11 @@ import os
 import shutil
 import socket
 
+from orch_kernel import process
+from orch_kernel.descriptors import pidfd_open
 from orch_runtime import names
 from orch_runtime.child.container import START
 from orch_runtime.keeper import start_time
-from orch_runtime.kernel import process
-from orch_runtime.kernel.descriptors import pidfd_open
 from orch_runtime.supervisor.children import Child
 from orch_runtime.supervisor.container import Container, load_container
 from orch_runtime.supervisor.engine import Supervisor, unix_ms
@@ -53,7 +53,7 @@ def recover(engine: Supervisor, execs: Execs) -> None:
     _drop_stale(engine)
     _sweep_groups(engine)
     # Exits that came while this ran were journaled without anyone to wake.
-    engine.loop.later(0.0, engine.read_exits)
+    engine.loop.after(0.0, engine.read_exits)
 
 
 def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int], tuple[int, int]]) -> None:

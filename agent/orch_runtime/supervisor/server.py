@@ -6,12 +6,13 @@ import json
 import os
 import socket
 
+from orch_kernel import KernelError
+from orch_kernel import loop as events
+from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.fdstore import received
 from orch_runtime import names
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure
-from orch_runtime.fdstore import received
-from orch_runtime.kernel.buffers import enlarge_buffers
 from orch_runtime.log import WARNING, log
-from orch_runtime.supervisor import loop as events
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 
 TYPE_CHECKING = False
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from orch_runtime.supervisor.loop import Loop
+    from orch_kernel.loop import Loop
 
     Handler = Callable[["ClientConnection", int, dict[str, object], bytes, list[int]], None]
 
@@ -131,7 +132,7 @@ class SupervisorServer:
             # No descriptor is free, say: the caller waits meanwhile, and we do something else.
             log_failure("accepting a connection, which is tried again", error)
             self.loop.forget(self._listener.fileno())
-            self.loop.later(RETRY_S, lambda: self.loop.watch(self._listener.fileno(), self._accept))
+            self.loop.after(RETRY_S, lambda: self.loop.watch(self._listener.fileno(), self._accept))
             return
         if len(self.connections) >= MAX_CONNECTIONS:
             log(WARNING, f"supervisor: refused a connection: there are {MAX_CONNECTIONS}")
@@ -155,7 +156,7 @@ class SupervisorServer:
 
     def fail(self, connection: ClientConnection, seq: int, error: Exception) -> None:
         """Answer with an error; one that is not ours is a defect and is logged."""
-        if isinstance(error, RuntimeFailure):
+        if isinstance(error, (RuntimeFailure, KernelError)):
             content = {**error.details(), "kind": error.kind, "message": str(error)}
         else:
             log_failure("request failed", error)

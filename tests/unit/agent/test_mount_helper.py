@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from orch_agent.volumes.mount_helper import kernel_arguments
+from orch_kernel.mounts import MS_NODEV, MS_NOEXEC, MS_RDONLY
 from orch_model.volume_drivers import FileSystem
-from orch_runtime.kernel.mounts import MS_NODEV, MS_NOEXEC, MS_RDONLY
 
 
 @pytest.mark.parametrize(

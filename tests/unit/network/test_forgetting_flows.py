@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from orch_network.errors import KernelError
+from orch_kernel import KernelError
 from orch_network.server.engine import NetworkController
 
 

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from orch_runtime.kernel import descriptors
+from orch_kernel import descriptors
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime import fdstore, keeper
+from orch_kernel import fdstore
+from orch_runtime import keeper
 from orch_runtime.keeper import SUPERVISOR, Keeper, Ward
 from orch_runtime.supervisor.exits import ExitJournal
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 
+from orch_kernel import KernelError
 from orch_runtime.errors import RuntimeFailure, StartFailed
 from orch_runtime.oci.cli.options import WrongUsage, parse, usage
 
@@ -84,7 +85,7 @@ def _run(arguments: Arguments, log: CommandLog) -> int:
     except StartFailed as failure:
         log.write("error", str(failure))
         return failure.exit_code
-    except RuntimeFailure as failure:
+    except (RuntimeFailure, KernelError) as failure:
         log.write("error", str(failure))
     except OSError as error:
         log.write("error", f"{arguments.command}: {error}")

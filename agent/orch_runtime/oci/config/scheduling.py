@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import struct
 
-from orch_runtime.kernel import calls
+from orch_kernel import calls
 from orch_runtime.values import value
 
 TYPE_CHECKING = False

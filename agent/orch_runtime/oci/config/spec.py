@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import posixpath
 
+from orch_kernel import process as kernel
 from orch_runtime.config.parts import read_devices, read_sysctls
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.id_maps import IdMap, read_id_maps
-from orch_runtime.kernel import process as kernel
 from orch_runtime.oci.config.mount_options import OciMount, read_mount
 from orch_runtime.oci.config.process import ProcessSpec, read_process_spec
 from orch_runtime.values import replace, value

@@ -1,4 +1,4 @@
-"""Sizes of sockets' buffers: a packet, and a batch of netlink messages, must fit the sender's."""
+"""Socket buffer sizes. A packet must fit into the send buffer."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
 
 
 def enlarge_buffers(sock: socket.socket, size_bytes: int) -> None:
-    """Set both buffers; beyond the host's net.core.wmem_max only with CAP_NET_ADMIN over the host, else up to it."""
+    """Sets the send and receive buffer sizes. Without CAP_NET_ADMIN they are capped by net.core.[rw]mem_max."""
     for forced, plain in ((SO_SNDBUFFORCE, socket.SO_SNDBUF), (SO_RCVBUFFORCE, socket.SO_RCVBUF)):
         try:
             sock.setsockopt(socket.SOL_SOCKET, forced, size_bytes)

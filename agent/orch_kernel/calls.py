@@ -1,14 +1,14 @@
-"""Raw system calls through the core of ctypes.
+"""Raw system calls through the C core of ctypes.
 
-The calls keep the interpreter lock (as with `ctypes.PyDLL`): no thread switch, and no lost errno, around clone3.
-Numbers of system calls at or above 424 are the same on every architecture; older ones are listed per architecture.
+Calls hold the GIL, as with `ctypes.PyDLL`, so no thread switch can happen around clone3 and errno is not lost. System
+call numbers from 424 up are the same on every architecture. Older ones are listed per architecture.
 """
 
 from __future__ import annotations
 
 import os
 
-from orch_runtime.errors import KernelError
+from orch_kernel import KernelError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
         get_errno,
     )
 else:
-    # The C module alone: the rest of `ctypes` takes as long to load as a container takes to make, and the OCI command
-    # line is started anew, twice, for each.
+    # Import only the C module. Loading the rest of `ctypes` takes as long as creating a container, and the OCI command
+    # runs twice per container.
     import _ctypes
     from _ctypes import addressof, get_errno
 
@@ -46,7 +46,7 @@ else:
     _program = _ctypes.dlopen(None, 0)
 
     def create_string_buffer(content, size):
-        """Return memory that the kernel can read and write, as ctypes has it."""
+        """Returns a mutable buffer, like the ctypes function of the same name."""
         buffer = (c_char * size)()
         buffer.raw = content + bytes(size - len(content)) if isinstance(content, bytes) else bytes(size)
         return buffer
@@ -67,12 +67,12 @@ SYS_PIVOT_ROOT = {"x86_64": 155, "aarch64": 41, "riscv64": 41}[os.uname().machin
 
 
 def raise_errno(call: str, path: str | bytes = "") -> None:
-    """Raise KernelError for the errno of the ctypes call just made."""
+    """Raises KernelError for the errno of the last ctypes call."""
     raise KernelError(call, get_errno(), path.decode(errors="replace") if isinstance(path, bytes) else path)
 
 
 def function(name: str, *argument_types: type[object], result: type[object] = c_int) -> _NamedFuncPointer:
-    """Return the C library's function `name` with its prototype set."""
+    """Returns the libc function `name` with the given prototype."""
     found = _find(name)
     found.argtypes = list(argument_types)  # type: ignore[arg-type]
     found.restype = result
@@ -80,7 +80,7 @@ def function(name: str, *argument_types: type[object], result: type[object] = c_
 
 
 def syscall(*argument_types: type[object]) -> _NamedFuncPointer:
-    """Return a `syscall(2)` taking a number and arguments of the given types (each call gives a new prototype)."""
+    """Returns a new `syscall(2)` prototype that takes a number and arguments of the given types."""
     return function("syscall", c_long, *argument_types, result=c_long)
 
 

@@ -1,4 +1,4 @@
-"""Mounts: by path, and by file descriptor (detached trees), and path resolution that cannot leave a root."""
+"""Mount system calls, by path and by file descriptor, and path resolution that is confined to a root."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import os
 import stat
 import struct
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel.calls import (
+from orch_kernel import KernelError
+from orch_kernel.calls import (
     SYS_FSCONFIG,
     SYS_FSMOUNT,
     SYS_FSOPEN,
@@ -41,6 +41,7 @@ MS_REC = 16384
 MS_PRIVATE = 1 << 18
 MS_SLAVE = 1 << 19
 MNT_DETACH = 2
+UMOUNT_NOFOLLOW = 8
 
 AT_FDCWD = -100
 AT_EMPTY_PATH = 0x1000
@@ -67,7 +68,6 @@ RESOLVE_IN_ROOT = 0x10
 _MOST_LINKS = 40  # path_resolution(7)
 
 PROC_SUPER_MAGIC = 0x9FA0
-CGROUP2_SUPER_MAGIC = 0x63677270
 
 _mount = function("mount", c_char_p, c_char_p, c_char_p, c_ulong, c_char_p)
 _umount2 = function("umount2", c_char_p, c_int)
@@ -84,35 +84,35 @@ _fsmount = syscall(c_int, c_uint, c_uint)
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:
-    """Mount `source` on `target` by path."""
+    """Mounts `source` on the path `target`."""
     if _mount(os.fsencode(source), os.fsencode(target), kind.encode(), flags, os.fsencode(data) if data else None) < 0:
         raise_errno(f"mount {kind or source} on", target)
 
 
 def unmount(target: str, flags: int = MNT_DETACH) -> None:
-    """Unmount by path."""
+    """Unmounts the path `target`."""
     if _umount2(os.fsencode(target), flags) < 0:
         raise_errno("umount", target)
 
 
 def pivot_root(new: str, put_old: str) -> None:
-    """Make the mount `new` the root and move the old root to `put_old`; both may be "."."""
+    """Makes the mount `new` the root and moves the old root to `put_old`. Both may be `.`."""
     if _pivot_root(SYS_PIVOT_ROOT, os.fsencode(new), os.fsencode(put_old)) < 0:
         raise_errno("pivot_root")
 
 
 def pivot_root_here() -> None:
-    """Make the working directory, a mount, the root, and detach the old root with all below it."""
+    """Makes the working directory, which must be a mount point, the root and detaches the old root."""
     pivot_root(".", ".")
     unmount(".")
     os.chdir("/")
 
 
 def open_in_root(root_fd: int, path: str, flags: int, mode: int = 0, *, resolve: int = 0) -> int:
-    """Open `path` as if root_fd were /: no symlink, no .. and no absolute link leads out (openat2, RESOLVE_IN_ROOT).
+    """Opens `path` as if `root_fd` were `/`, so that neither symlinks nor `..` can escape (RESOLVE_IN_ROOT).
 
     Raises:
-        KernelError: with call "openat2".
+        KernelError: openat2 failed.
     """
     how = create_string_buffer(
         struct.pack("=3Q", flags | os.O_CLOEXEC, mode, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS | resolve), 24
@@ -126,12 +126,12 @@ def open_in_root(root_fd: int, path: str, flags: int, mode: int = 0, *, resolve:
 
 
 def open_target(root_fd: int, path: str, *, directory: bool, no_symlinks: bool = False) -> int:
-    """Open a mount target beneath root_fd as O_PATH, making missing folders, and the file if it is to be one.
+    """Opens a mount target under `root_fd` with O_PATH, creating it and its parents if necessary.
 
-    Links lead where they would if root_fd were /, also to what is missing and made then.
+    Symlinks resolve as if `root_fd` were `/`. The target of a dangling symlink is created.
 
     Raises:
-        KernelError: the path cannot be resolved or made (file where a folder is needed, a link with `no_symlinks`).
+        KernelError: The path cannot be resolved or created, or it contains a symlink and `no_symlinks` is set.
     """
     try:
         return open_in_root(root_fd, path, os.O_PATH, resolve=RESOLVE_NO_SYMLINKS if no_symlinks else 0)
@@ -145,7 +145,7 @@ def open_target(root_fd: int, path: str, *, directory: bool, no_symlinks: bool =
 
 
 def _names(path: str) -> list[str]:
-    """Return what is to be walked, last first."""
+    """Returns the components of a path in reverse order."""
     return [name for name in reversed(path.split("/")) if name not in ("", ".")]
 
 
@@ -157,9 +157,9 @@ def _ensure_directory(name: str, dir_fd: int) -> None:
 
 
 def _make_target(root_fd: int, path: str, *, directory: bool, most_links: int) -> int:
-    """Walk beneath root_fd, one name at a time and by descriptor alone: whoever changes names meanwhile changes little.
+    """Creates a path under `root_fd` one component at a time, using descriptors to resist concurrent renames.
 
-    The folders walked through stay open, so that `..` leads back by them and never above the root.
+    Parent directories stay open, so `..` returns to them and never goes above the root.
     """
     opened = [os.dup(root_fd)]
     names = _names(path)
@@ -196,12 +196,12 @@ def _make_target(root_fd: int, path: str, *, directory: bool, most_links: int) -
 
 
 def is_directory(fd: int) -> bool:
-    """Tell whether an (O_PATH) descriptor is a folder."""
+    """Returns whether a descriptor, which may be O_PATH, refers to a directory."""
     return stat.S_ISDIR(os.fstat(fd).st_mode)
 
 
 def open_tree(dir_fd: int, path: str, flags: int) -> int:
-    """Open a mount, or with OPEN_TREE_CLONE a detached copy of it."""
+    """Opens a mount, or a detached copy of it if OPEN_TREE_CLONE is set."""
     fd = int(_open_tree(SYS_OPEN_TREE, dir_fd, os.fsencode(path), flags | OPEN_TREE_CLOEXEC))
     if fd < 0:
         raise_errno("open_tree", path)
@@ -209,14 +209,14 @@ def open_tree(dir_fd: int, path: str, flags: int) -> int:
 
 
 def move_mount_fd(source_fd: int, target_fd: int, name: str = "") -> None:
-    """Attach the detached tree source_fd at target_fd; `name` is for the error text."""
+    """Attaches the detached tree `source_fd` at `target_fd`. `name` is used in error messages."""
     flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH
     if _move_mount(SYS_MOVE_MOUNT, source_fd, b"", target_fd, b"", flags) < 0:
         raise_errno("move_mount", name)
 
 
 def move_mount_path(source: str, target_fd: int) -> None:
-    """Move the mount at path `source`, with everything below it, to target_fd."""
+    """Moves the mount at `source` and its submounts to `target_fd`."""
     if _move_mount(SYS_MOVE_MOUNT, AT_FDCWD, os.fsencode(source), target_fd, b"", MOVE_MOUNT_T_EMPTY_PATH) < 0:
         raise_errno("move_mount", source)
 
@@ -224,7 +224,7 @@ def move_mount_path(source: str, target_fd: int) -> None:
 def set_mount_attributes(
     fd: int, attributes: int, *, clear: int = 0, propagation: int = 0, recursive: bool = False, name: str = ""
 ) -> None:
-    """Change attributes and propagation of the mount that fd stands for (mount_setattr)."""
+    """Changes the attributes and propagation of a mount (mount_setattr(2))."""
     buffer = create_string_buffer(struct.pack("=4Q", attributes, clear, propagation, 0), 32)
     flags = AT_EMPTY_PATH | (AT_RECURSIVE if recursive else 0)
     if _mount_setattr(SYS_MOUNT_SETATTR, fd, b"", flags, addressof(buffer), 32) < 0:
@@ -232,10 +232,10 @@ def set_mount_attributes(
 
 
 def map_mount_ids(fd: int, namespace_fd: int, *, recursive: bool, name: str) -> None:
-    """Let a detached mount show its files' owners as a user namespace maps them.
+    """Turns a detached mount into an idmapped mount for a user namespace.
 
     Raises:
-        KernelError: the file system, or this kernel, has no such mounts.
+        KernelError: The file system or the kernel does not support idmapped mounts.
     """
     buffer = create_string_buffer(struct.pack("=4Q", _MOUNT_ATTR_IDMAP, 0, 0, namespace_fd), 32)
     flags = AT_EMPTY_PATH | (AT_RECURSIVE if recursive else 0)
@@ -244,7 +244,7 @@ def map_mount_ids(fd: int, namespace_fd: int, *, recursive: bool, name: str) -> 
 
 
 def _explanation(context: int) -> str:
-    """Return what the kernel wrote about a failure into the file system context (fsopen(2))."""
+    """Returns the error message that the kernel logged to a file system context (fsopen(2))."""
     try:
         return os.read(context, 512).decode(errors="replace").strip()
     except OSError:
@@ -252,10 +252,10 @@ def _explanation(context: int) -> str:
 
 
 def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: int = 0) -> int:
-    """Make a file system that is mounted nowhere yet; an option with an empty value is a flag.
+    """Creates a file system and returns it as a detached mount. An option with an empty value is a flag.
 
     Raises:
-        KernelError: with the option that the kernel refused.
+        KernelError: The kernel rejected the file system or an option.
     """
     context = int(_fsopen(SYS_FSOPEN, kind.encode(), 1))
     if context < 0:
@@ -279,7 +279,7 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
 
 
 def filesystem_magic(place: str | int) -> int:
-    """Return f_type of the file system at a path or descriptor."""
+    """Returns the `f_type` of the file system at a path or descriptor."""
     buffer = create_string_buffer(b"", 256)
     if isinstance(place, int):
         result = _fstatfs(place, addressof(buffer))
@@ -291,12 +291,12 @@ def filesystem_magic(place: str | int) -> int:
 
 
 def open_proc(path: str) -> int:
-    """Open a folder of /proc (O_PATH), such as "sys" or "." for all of it, that really is the kernel's.
+    """Opens a directory under /proc with O_PATH, such as `sys` or `.`, and verifies that it is on procfs.
 
-    Whatever else was mounted there, by a config or an image, is refused: a write through it would go elsewhere.
+    A config or an image could mount something else there to redirect writes.
 
     Raises:
-        KernelError: /proc is not procfs, or something covers the folder.
+        KernelError: /proc is not procfs, or another mount covers the directory.
     """
     top = os.open("/proc", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -308,10 +308,11 @@ def open_proc(path: str) -> int:
 
 
 def write_proc(folder_fd: int, path: str, value: str) -> None:
-    """Write one value to a file beneath an opened folder of procfs; what covers the file is refused.
+    """Writes a value to a file under an open procfs directory.
 
     Raises:
-        KernelError, OSError: it cannot be opened or written.
+        KernelError: The file cannot be opened, or another mount covers it.
+        OSError: The write failed.
     """
     fd = open_in_root(folder_fd, path, os.O_WRONLY, resolve=RESOLVE_NO_XDEV)
     try:

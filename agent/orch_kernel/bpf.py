@@ -1,4 +1,4 @@
-"""bpf(2), as far as programs that decide about a control group's devices need it."""
+"""The subset of bpf(2) that cgroup v2 device filters need."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import errno
 import os
 import struct
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import calls
+from orch_kernel import KernelError, calls
 
 _SYS_BPF = {"x86_64": 321, "aarch64": 280, "riscv64": 280}[os.uname().machine]
 # include/uapi/linux/bpf.h
@@ -25,7 +24,7 @@ def _call(command: int, name: str, attributes: bytes) -> tuple[int, bytes]:
     result = int(_bpf(_SYS_BPF, command, calls.addressof(buffer), len(attributes)))
     if result < 0:
         number = calls.get_errno()
-        hint = "(needs CAP_BPF or CAP_SYS_ADMIN over the host)" if number == errno.EPERM else ""
+        hint = "(needs CAP_BPF or CAP_SYS_ADMIN in the initial user namespace)" if number == errno.EPERM else ""
         raise KernelError(f"bpf {name}", number, hint)
     return result, buffer.raw
 
@@ -41,7 +40,7 @@ def _load(program: bytes) -> int:
 
 
 def _attached(group_fd: int) -> list[int]:
-    """Return the ids of the device programs of this very group."""
+    """Returns the IDs of the device programs that are attached directly to the cgroup."""
     ids = calls.create_string_buffer(b"", 4 * _MOST_PROGRAMS)
     attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, calls.addressof(ids), _MOST_PROGRAMS, 0)
     _, answer = _call(_PROG_QUERY, "query device rules", attributes)
@@ -50,10 +49,10 @@ def _attached(group_fd: int) -> list[int]:
 
 
 def replace_device_program(folder: str, program: bytes) -> None:
-    """Let a program decide about the devices of a cgroup2 folder, in place of those that did so far.
+    """Replaces the device filter of a cgroup v2 directory.
 
     Raises:
-        KernelError: the kernel refuses it.
+        KernelError: The kernel rejected the program.
     """
     group = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     opened = [group]
@@ -61,7 +60,7 @@ def replace_device_program(folder: str, program: bytes) -> None:
         before = _attached(group)
         loaded = _load(program)
         opened.append(loaded)
-        # All that are attached must agree: at no moment is more allowed than by the old or the new rules.
+        # Attach before detaching. Every attached program must allow an access, so the cgroup is never unprotected.
         _call(
             _PROG_ATTACH,
             "attach device rules",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
 import os
 
-from orch_runtime.kernel.calls import (
+from orch_kernel.calls import (
     SYS_PIDFD_OPEN,
     SYS_PIDFD_SEND_SIGNAL,
     c_char_p,
@@ -27,7 +27,7 @@ _MFD_CLOEXEC = 1
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a close-on-exec descriptor that refers to a process.
+    """Returns a close-on-exec descriptor that refers to a process.
 
     Raises:
         ProcessLookupError: the process does not exist.
@@ -38,7 +38,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Send a signal to the process that a descriptor refers to.
+    """Sends a signal to the process that a descriptor refers to.
 
     Raises:
         ProcessLookupError: the process has been reaped.
@@ -50,7 +50,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 
 
 def memfd_create(name: str) -> int:
-    """Return a close-on-exec descriptor of a new, empty file in memory."""
+    """Returns a close-on-exec descriptor of a new, empty file in memory."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, _MFD_CLOEXEC)
     return _checked(function("memfd_create", c_char_p, c_uint)(name.encode(), _MFD_CLOEXEC))

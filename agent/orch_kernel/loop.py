@@ -1,4 +1,4 @@
-"""A single-threaded epoll loop: readiness handlers, timers, and work for idle moments."""
+"""A single-threaded epoll loop with timers and idle callbacks."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import select
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final
 
-READ: Final = select.EPOLLIN
-WRITE: Final = select.EPOLLOUT
+READ = select.EPOLLIN
+WRITE = select.EPOLLOUT
 _MAX_EVENTS = 256
 _IDLE_WAIT_S = 3600.0
+_QUIET_AFTER_S = 0.002
 
 
 class Timer:
-    """A call in the future; ``cancel`` makes it not happen."""
+    """A scheduled callback that can be cancelled."""
 
     __slots__ = ("action",)
 
@@ -25,12 +25,12 @@ class Timer:
         self.action: Callable[[], None] | None = action
 
     def cancel(self) -> None:
-        """Do not call."""
+        """Cancels the callback."""
         self.action = None
 
 
 class Loop:
-    """Runs handlers one at a time. An exception that escapes one goes to ``on_error`` and is never lost."""
+    """An event loop that runs one callback at a time and passes their exceptions to `on_error`."""
 
     def __init__(self, on_error: Callable[[Exception], None]) -> None:
         self._epoll = select.epoll()
@@ -41,82 +41,97 @@ class Loop:
         self._idle: deque[Callable[[], bool]] = deque()
         self._on_error = on_error
         self._running = False
+        self._quiet_work_pending = True
+        #: Background work. After any activity, it is called each time 2 ms pass without events, until it returns False.
+        self.on_quiet: Callable[[], bool] | None = None
+        #: The number of exceptions that callbacks have raised.
+        self.failures = 0
 
     def watch(self, fd: int, handler: Callable[[int], None], events: int = READ) -> None:
-        """Call ``handler(events)`` whenever ``fd`` is ready."""
+        """Calls `handler(events)` whenever `fd` is ready."""
         self._handlers[fd] = handler
         self._epoll.register(fd, events)
 
     def change(self, fd: int, events: int) -> None:
-        """Wait for other events on a watched fd."""
+        """Changes the event mask of a watched descriptor."""
         self._epoll.modify(fd, events)
 
     def forget(self, fd: int) -> None:
-        """Stop watching; before the fd is closed."""
+        """Stops watching a descriptor. Call this before closing it."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def after(self, delay_s: float, action: Callable[[], None]) -> Timer:
-        """Call ``action`` once, ``delay_s`` seconds from now."""
+        """Calls `action` once after `delay_s` seconds."""
         timer = Timer(action)
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), timer))
         return timer
 
     def soon(self, action: Callable[[], None]) -> None:
-        """Call ``action`` after the present handlers, so that an answer need not wait for it."""
+        """Calls `action` at the end of this iteration, so that it does not delay a response."""
         self._soon.append(action)
 
     def when_idle(self, step: Callable[[], bool]) -> None:
-        """Call ``step`` in turns without any event, until it returns False."""
+        """Calls `step` in iterations without events until it returns False."""
         if step not in self._idle:
             self._idle.append(step)
 
     def stop(self) -> None:
-        """Leave ``run`` after the present turn."""
+        """Makes `run` return after the current iteration."""
         self._running = False
 
     def run(self) -> None:
-        """Handle events until ``stop``."""
+        """Handles events until `stop` is called."""
         self._running = True
         while self._running:
-            self._turn()
+            self._run_once()
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         events = self._epoll.poll(self._wait_s(), _MAX_EVENTS)
         for fd, flags in events:
             handler = self._handlers.get(fd)
             if handler is not None:
-                # As in ``_guarded``, without a function for each packet.
+                # `_guarded` is inlined here to avoid creating a closure per packet.
                 try:
                     handler(flags)
                 except Exception as failure:
-                    self._on_error(failure)
+                    self._report(failure)
+        active = bool(events)
         now = time.monotonic()
         while self._timers and self._timers[0][0] <= now:
             timer = heapq.heappop(self._timers)[2]
             if timer.action is not None:
+                active = True
                 self._guarded(timer.action)
         for _ in range(len(self._soon)):
             self._guarded(self._soon.popleft())
         if not events and self._idle:
             step = self._idle.popleft()
             self._guarded(lambda: self._idle.append(step) if step() else None)
+        if self.on_quiet is not None:
+            self._quiet_work_pending = active or bool(self._guarded(self.on_quiet))
 
     def _wait_s(self) -> float:
         if self._soon or self._idle:
             return 0.0
         while self._timers and self._timers[0][2].action is None:
             heapq.heappop(self._timers)
+        limit_s = _QUIET_AFTER_S if self.on_quiet is not None and self._quiet_work_pending else _IDLE_WAIT_S
         if self._timers:
-            return max(0.0, min(_IDLE_WAIT_S, self._timers[0][0] - time.monotonic()))
-        return _IDLE_WAIT_S
+            return max(0.0, min(limit_s, self._timers[0][0] - time.monotonic()))
+        return limit_s
 
-    def _guarded(self, action: Callable[[], object]) -> None:
+    def _guarded(self, action: Callable[[], object]) -> object:
         try:
-            action()
+            return action()
         except Exception as failure:
-            self._on_error(failure)
+            self._report(failure)
+            return None
+
+    def _report(self, failure: Exception) -> None:
+        self.failures += 1
+        self._on_error(failure)
 
     def close(self) -> None:
-        """Release the epoll fd."""
+        """Closes the epoll descriptor."""
         self._epoll.close()

@@ -1,4 +1,4 @@
-"""seccomp(2): putting a process under a filter of system calls."""
+"""A wrapper for seccomp(2)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import errno
 import os
 import struct
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel import calls
+from orch_kernel import KernelError, calls
 
 _SYS_SECCOMP = {"x86_64": 317, "aarch64": 277, "riscv64": 277}[os.uname().machine]
 _SET_MODE_FILTER = 1
@@ -18,12 +17,13 @@ _seccomp = calls.syscall(calls.c_uint, calls.c_uint, calls.c_void_p)
 
 
 def load_filter(program: bytes, flags: int) -> int:
-    """Put this process under a filter; needs no_new_privs or CAP_SYS_ADMIN.
+    """Installs a seccomp filter in this process. Requires no_new_privs or CAP_SYS_ADMIN.
 
-    Returns the descriptor by which a listener is asked about calls, -1 where `flags` want none.
+    Returns:
+        The notification descriptor, or -1 if `flags` does not request one.
 
     Raises:
-        KernelError: the kernel refuses.
+        KernelError: The kernel rejected the filter.
     """
     instructions = calls.create_string_buffer(program, len(program))
     header = calls.create_string_buffer(
@@ -36,6 +36,6 @@ def load_filter(program: bytes, flags: int) -> int:
         if number == errno.EACCES:
             needs = "needs no_new_privs or CAP_SYS_ADMIN"
         elif number in (errno.EINVAL, errno.ENOSYS):
-            needs = "this kernel has no filters of system calls, or does not know one that is asked for"
+            needs = "this kernel does not support seccomp filters or one of the requested features"
         raise KernelError("seccomp", number, needs)
     return result if flags & NEW_LISTENER else -1

@@ -1,4 +1,4 @@
-"""Processes: clone3, namespaces, prctl, capabilities, pidfd information."""
+"""Process system calls: clone3, namespaces, prctl, capabilities and pidfd information."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import errno
 import fcntl
 import struct
 
-from orch_runtime.errors import KernelError
-from orch_runtime.kernel.calls import (
+from orch_kernel import KernelError
+from orch_kernel.calls import (
     SYS_CLONE3,
     SYS_CLOSE_RANGE,
     addressof,
@@ -39,7 +39,6 @@ SIGCHLD = 17
 PR_SET_PDEATHSIG = 1
 PR_SET_DUMPABLE = 4
 PR_SET_KEEPCAPS = 8
-PR_SET_NAME = 15
 PR_CAPBSET_DROP = 24
 PR_SET_CHILD_SUBREAPER = 36
 PR_SET_NO_NEW_PRIVS = 38
@@ -74,13 +73,13 @@ FALLOC_FL_KEEP_SIZE = 1
 
 
 def clone3(flags: int, cgroup_fd: int = -1) -> tuple[int, int]:
-    """Fork by clone3 with `flags`; returns (pid, pidfd) in the caller and (0, -1) in the new process.
+    """Forks with clone3 and returns (pid, pidfd) in the parent and (0, -1) in the child.
 
-    The C library and Python know nothing of it: the caller must be single-threaded, and the new process may only run
-    straight-line code up to execve or _exit. `cgroup_fd` is a cgroup2 folder to be born in.
+    This bypasses the fork handlers of libc and Python. The caller must be single-threaded, and the child may only run
+    straight-line code until execve or _exit. `cgroup_fd` is the cgroup v2 directory in which the child starts.
 
     Raises:
-        KernelError: clone3 was refused.
+        KernelError: clone3 failed.
     """
     pidfd = c_int(-1)
     exit_signal = 0 if flags & CLONE_PARENT else SIGCHLD
@@ -100,40 +99,43 @@ def clone3(flags: int, cgroup_fd: int = -1) -> tuple[int, int]:
 
 
 def setns(fd: int, flags: int, what: str = "") -> None:
-    """Enter the namespaces that a namespace file or pidfd stands for."""
+    """Joins the namespaces that a namespace file or pidfd refers to."""
     if _setns(fd, flags) < 0:
         raise_errno("setns", what)
 
 
 def unshare(flags: int) -> None:
-    """Leave the given namespaces for new ones."""
+    """Moves the calling thread into new namespaces of the given types."""
     if _unshare(flags) < 0:
         raise_errno("unshare", hex(flags))
 
 
 def prctl(option: int, value: int = 0, value2: int = 0) -> None:
-    """Call prctl with up to two values."""
+    """Calls prctl with up to two arguments."""
     if _prctl(option, value, value2, 0, 0) < 0:
         raise_errno("prctl", str(option))
 
 
 def set_personality(domain: int) -> None:
-    """Set what kind of system this process is shown (personality(2))."""
+    """Sets the execution domain of this process (personality(2))."""
     if _personality(domain) < 0:
         raise_errno("personality", hex(domain))
 
 
 def close_range(first: int, last: int = FD_MAX, flags: int = 0) -> None:
-    """Close (or mark close-on-exec) every descriptor from first to last."""
+    """Closes the descriptors from `first` to `last`, or marks them close-on-exec."""
     if first <= last and _close_range(SYS_CLOSE_RANGE, first, last, flags) < 0:
         raise_errno("close_range")
 
 
 def tee(source: int, target: int, length: int) -> int:
-    """Duplicate pipe contents without consuming them; 0 at end of file, -1 when there is nothing yet.
+    """Copies data between pipes without consuming it.
+
+    Returns:
+        The number of bytes copied, 0 at end of file, or -1 if the call would block.
 
     Raises:
-        KernelError: anything but "nothing yet".
+        KernelError: tee failed for any other reason.
     """
     count = int(_tee(source, target, length, SPLICE_F_NONBLOCK))
     if count < 0:
@@ -144,19 +146,19 @@ def tee(source: int, target: int, length: int) -> int:
 
 
 def set_room_aside(fd: int, length: int) -> bool:
-    """Reserve space for the first `length` bytes of a file, whose size stays; False where there is none, or no way."""
+    """Reserves disk space for the first `length` bytes without changing the file size. Returns False on failure."""
     return bool(_fallocate(fd, FALLOC_FL_KEEP_SIZE, 0, length) == 0)
 
 
 def drop_bounding(keep_mask: int, last_capability: int) -> None:
-    """Drop from the bounding set every capability that is not in keep_mask."""
+    """Drops every capability that is not in `keep_mask` from the bounding set."""
     for number in range(last_capability + 1):
         if not keep_mask >> number & 1:
             prctl(PR_CAPBSET_DROP, number)
 
 
 def set_capabilities(effective: int, permitted: int, inheritable: int) -> None:
-    """Set the three classic capability sets of this process."""
+    """Sets the effective, permitted and inheritable capabilities of this process."""
     header = create_string_buffer(struct.pack("=Ii", _CAP_VERSION_3, 0), 8)
     low = 0xFFFFFFFF
     data = create_string_buffer(
@@ -176,7 +178,7 @@ def set_capabilities(effective: int, permitted: int, inheritable: int) -> None:
 
 
 def effective_capabilities() -> int:
-    """Return the capabilities that this process can use, in its user namespace."""
+    """Returns the effective capability mask of this process."""
     header = create_string_buffer(struct.pack("=Ii", _CAP_VERSION_3, 0), 8)
     data = create_string_buffer(b"", 24)
     if _capget(addressof(header), addressof(data)) < 0:
@@ -186,7 +188,7 @@ def effective_capabilities() -> int:
 
 
 def create_files_as(owner: int) -> None:
-    """Make `owner` the user and group of new files, and keep the effective capabilities (setfsuid(2)).
+    """Makes `owner` the user and group of new files, preserving the effective capabilities (setfsuid(2)).
 
     Raises:
         KernelError: CAP_SETUID or CAP_SETGID is missing.
@@ -200,7 +202,7 @@ def create_files_as(owner: int) -> None:
 
 
 def set_ambient(mask: int) -> None:
-    """Make the ambient set exactly mask (each must be permitted and inheritable)."""
+    """Sets the ambient capabilities to `mask`. Each must be permitted and inheritable."""
     prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL)
     number = 0
     while mask >> number:
@@ -210,9 +212,9 @@ def set_ambient(mask: int) -> None:
 
 
 def exit_status_of_pidfd(pidfd: int) -> int | None:
-    """Return the wait status of a process that somebody else reaped, or None if the kernel does not tell.
+    """Returns the wait status of a process that another process reaped, or None if it is unavailable.
 
-    Needs Linux 6.15, and a pidfd that was opened before the process was reaped.
+    Requires Linux 6.15 and a pidfd that was opened before the process was reaped.
     """
     buffer = bytearray(struct.pack("=Q", PIDFD_INFO_EXIT) + bytes(_PIDFD_INFO_SIZE - 8))
     try:

@@ -1,17 +1,17 @@
-"""Whether this process is root of the host, or only inside a user namespace."""
+"""Information about the user namespace of this process."""
 
 from __future__ import annotations
 
-# user_namespaces(7): the map of the first namespace, in which every id stands for itself.
+# The identity map of the initial user namespace (user_namespaces(7)).
 _WHOLE_RANGE = ["0", "0", "4294967295"]
 _HIGHEST_GROUP = (1 << 31) - 1
 _known: list[bool] = []
 
 
 def in_user_namespace() -> bool:
-    """Tell whether this process is in a user namespace other than the host's own.
+    """Returns whether this process is outside the initial user namespace.
 
-    There devices cannot be made, and overlayfs keeps its marks in attributes of the user's (`userxattr`).
+    If so, it cannot create device nodes, and overlayfs needs the `userxattr` option.
     """
     if not _known:
         try:
@@ -23,7 +23,7 @@ def in_user_namespace() -> bool:
 
 
 def highest_group() -> int:
-    """Return the highest group id that has a meaning here: the kernel takes no other in a setting."""
+    """Returns the highest mapped group ID. The kernel rejects unmapped IDs in sysctls."""
     try:
         with open("/proc/self/gid_map", encoding="ascii") as file:
             ranges = [[int(number) for number in line.split()] for line in file]
