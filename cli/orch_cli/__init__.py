@@ -1,1 +1,1 @@
-"""The orch command line: compose loader, client, output."""
+"""The ``orch`` command line: commands, the API client and output formatting."""

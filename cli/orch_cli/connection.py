@@ -1,10 +1,10 @@
-"""The way to a manager or to the node's daemon: where they listen, and calls whose failures have three parts.
+"""Connects to a manager or to the local daemon.
 
-Where to: ``--host``, else ``ORCH_HOST``, else ``ORCH_CONTEXT``, else the context in use (``orch context use``), else
-the unix socket of this host: of the user's own orchd, if they run one without root, or of the system's. A host is
-``unix:///path``, ``tcp://HOST:PORT``, or the name of a context; over TCP one shows the certificate of a context.
+The target is the first of ``--host``, ``ORCH_HOST``, ``ORCH_CONTEXT``, the current context and the local Unix socket. A
+user's own rootless daemon takes precedence over the system daemon. A host is ``unix:///path``, ``tcp://HOST:PORT`` or a
+context name. TCP connections authenticate with the certificate of a context.
 
-grpc is imported only when a command really talks to somebody: it costs more start-up time than all the rest.
+grpc is imported only when a command connects, because it dominates start-up time.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ if TYPE_CHECKING:
     from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
 _CONNECT_TIMEOUT_S: Final = 5.0
-_COMES_UP_S: Final = 8.0
+_DAEMON_START_S: Final = 8.0
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where to reach a manager: a socket of this host, or over TLS what a context says."""
+    """The location of a manager: either a local socket or a context."""
 
     socket: Path | None = None
     context: Context | None = None
 
 
 def default_host() -> str:
-    """This host's own node."""
+    """Returns the address of the local manager."""
     return f"unix://{own_socket()}"
 
 
 def find_target(host: str = "") -> Target:
-    """Whom the user means; see the module for the order.
+    """Resolves ``host``, falling back to the environment, the current context and the local socket.
 
     Raises:
-        UsageError: for an address that is none.
-        CliError: for a context that is not there, or has no certificate for the address.
+        UsageError: the address is invalid.
+        CliError: the context does not exist, or no context has a certificate for the address.
     """
     text = host or os.environ.get(HOST_VARIABLE, "")
     if text:
@@ -72,7 +72,7 @@ def _read_host(text: str) -> Target:
         return Target(socket=Path(rest))
     if separator and scheme == "tcp":
         return Target(context=_context_for(rest))
-    advice = "write unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context"
+    advice = "use unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context"
     if separator:
         raise UsageError(f"cannot use the host {text!r}", f"{scheme} is not supported", advice)
     from orch_cli.contexts import DEFAULT, ContextStore
@@ -86,77 +86,77 @@ def _read_host(text: str) -> Target:
 
 
 def _context_for(address: str) -> Context:
-    """The context whose certificate goes with an address: one that names it, else the one in use, else the only one."""
+    """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
     from orch_cli.contexts import DEFAULT, ContextStore
     from orch_rpc.addresses import parse_address
 
-    wanted = str(parse_address(address))
+    endpoint = str(parse_address(address))
     contexts = ContextStore()
-    every = contexts.load_intact()
+    candidates = contexts.load_intact()
     current = os.environ.get(CONTEXT_VARIABLE, "") or contexts.current()
     found = (
-        [each for each in every if wanted in each.endpoints and each.name == current]
-        or [each for each in every if wanted in each.endpoints]
-        or [each for each in every if each.name == current != DEFAULT]
-        or (every if len(every) == 1 else [])
+        [each for each in candidates if endpoint in each.endpoints and each.name == current]
+        or [each for each in candidates if endpoint in each.endpoints]
+        or [each for each in candidates if each.name == current != DEFAULT]
+        or (candidates if len(candidates) == 1 else [])
     )
     if not found:
         raise CliError(
             f"cannot use the host tcp://{address}",
             "a certificate is needed, and no context has one for it",
-            "import one that an admin made with orch cluster user add: orch context import NAME FILE",
+            "ask an admin to run orch cluster user add, then run: orch context import NAME FILE",
         )
-    return replace(found[0], endpoints=(wanted,))
+    return replace(found[0], endpoints=(endpoint,))
 
 
 def manager_socket(host: str = "") -> Path:
-    """The manager's socket on this host, for what only works there.
+    """Returns the local manager's socket, for commands that cannot run remotely.
 
     Raises:
-        UsageError: when another host is meant.
+        UsageError: the target is remote.
     """
     target = find_target(host)
     if target.socket is None:
-        assert target.context is not None, "a target is one or the other"
+        assert target.context is not None, "a target has a socket or a context"
         raise UsageError(
-            "this works on the node's own host only",
-            f"the context {target.context.name!r} is of a manager elsewhere",
-            f"log in there; or for this host: orch --host {default_host()} ...",
+            "this command must run on the node itself",
+            f"the context {target.context.name!r} refers to a remote manager",
+            f"log in to that node, or select this host with: orch --host {default_host()} ...",
         )
     return target.socket
 
 
 def daemon_socket(host: str = "") -> Path:
-    """The daemon's socket, beside the manager's."""
+    """Returns the daemon's socket, which is next to the manager's."""
     return manager_socket(host).with_name(DAEMON_SOCKET)
 
 
-def check_socket(path: Path, who: str, advice: str) -> None:
-    """Whether somebody listens: quicker, and clearer when not, than a channel's own attempt.
+def check_socket(path: Path, peer: str, advice: str) -> None:
+    """Checks that a socket accepts connections. This fails faster than gRPC, and with a clearer error.
 
     Raises:
-        CliError: nobody does, or the socket may not be used.
+        CliError: nothing is listening, or access is denied.
     """
     probe = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     probe.settimeout(_CONNECT_TIMEOUT_S)
     try:
         probe.connect(str(path))
     except FileNotFoundError as error:
-        raise CliError(f"cannot reach {who}", f"there is no socket {path}", advice) from error
+        raise CliError(f"cannot reach {peer}", f"there is no socket {path}", advice) from error
     except PermissionError as error:
-        why = f"you may not use the socket {path}"
-        raise CliError(f"cannot reach {who}", why, "run it as root, or join the group orch") from error
+        why = f"permission denied for the socket {path}"
+        raise CliError(f"cannot reach {peer}", why, "run it as root, or join the group orch") from error
     except OSError as error:
         raise CliError(
-            f"cannot reach {who}", f"nobody listens on {path} ({error.strerror or error})", advice
+            f"cannot reach {peer}", f"nothing is listening on {path} ({error.strerror or error})", advice
         ) from error
     finally:
         probe.close()
 
 
 _MANAGER_ADVICE: Final = (
-    "is orchd running, and this node a manager? `orch cluster init` makes a cluster, `orch playground up` one to try; "
-    "--host or ORCH_HOST point elsewhere"
+    "check that orchd is running and this node is a manager; create a cluster with `orch cluster init`, try "
+    "one with `orch playground up`, or select one with --host or ORCH_HOST"
 )
 
 
@@ -174,7 +174,7 @@ async def _check_manager_socket(path: Path) -> None:
         timeout_s = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
         try:
             async with daemon(str(path)) as stub:
-                with calling("ask this node's daemon"):
+                with calling("query this node's daemon"):
                     info = await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=timeout_s)
         except (CliError, OrchError):
             raise error from None
@@ -183,7 +183,7 @@ async def _check_manager_socket(path: Path) -> None:
 
 @asynccontextmanager
 async def _manager_channel(host: str) -> AsyncIterator[Any]:
-    """A `FailoverChannel` to the local socket, or to all managers of a context."""
+    """Opens a `FailoverChannel` to the local socket or to the managers of a context."""
     target = find_target(host)
     if target.socket is not None:
         await _check_manager_socket(target.socket)
@@ -206,7 +206,7 @@ def _open_channels(target: Target) -> dict[str, grpc.aio.Channel]:
 
         return {str(target.socket): unix_channel(target.socket)}
     context = target.context
-    assert context is not None, "a target is one or the other"
+    assert context is not None, "a target has a socket or a context"
     from orch_rpc.addresses import parse_address
     from orch_rpc.identity import Identity
     from orch_rpc.tls import manager_channel
@@ -217,11 +217,11 @@ def _open_channels(target: Target) -> dict[str, grpc.aio.Channel]:
 
 @asynccontextmanager
 async def control(host: str = "") -> AsyncIterator[ControlAsyncStub]:
-    """A manager's control API.
+    """Yields a stub for the control API.
 
     Raises:
-        CliError: when no manager is reachable.
-        OrchError: when a call inside fails.
+        CliError: no manager is reachable.
+        OrchError: a call fails.
     """
     async with _manager_channel(host) as channel:
         from orch_cli.stale import StaleChannel, wants_stale
@@ -233,11 +233,11 @@ async def control(host: str = "") -> AsyncIterator[ControlAsyncStub]:
 
 @asynccontextmanager
 async def authority(host: str = "") -> AsyncIterator[CAAsyncStub]:
-    """A manager's certificate authority.
+    """Yields a stub for the certificate authority.
 
     Raises:
-        CliError: when no manager is reachable.
-        OrchError: when a call inside fails.
+        CliError: no manager is reachable.
+        OrchError: a call fails.
     """
     async with _manager_channel(host) as channel:
         from orch_proto.ca_pb2_grpc import CAStub
@@ -248,14 +248,14 @@ async def authority(host: str = "") -> AsyncIterator[CAAsyncStub]:
 def _how_to_start() -> str:
     if os.geteuid() == 0:
         return "start it: systemctl start orchd, or `orch playground up`"
-    return "start one of your own, as yourself: `orchd &`; or the host's: sudo systemctl start orchd"
+    return "start a rootless daemon with `orchd &`, or the system daemon with: sudo systemctl start orchd"
 
 
-async def daemon_comes_up(host: str = "") -> None:
-    """Waits some seconds for a daemon that may have been started just before: `orchd &` and then a command."""
-    deadline = time.monotonic() + _COMES_UP_S
+async def wait_for_daemon(host: str = "") -> None:
+    """Waits briefly for the daemon's socket to appear, so that a command can directly follow `orchd &`."""
+    deadline = time.monotonic() + _DAEMON_START_S
     while time.monotonic() < deadline:
-        # Looked for anew each time: a user's own daemon is seen once it is there.
+        # Resolve the path each time: it changes when a rootless daemon starts.
         if daemon_socket(host).exists():
             return
         await asyncio.sleep(0.05)
@@ -263,15 +263,15 @@ async def daemon_comes_up(host: str = "") -> None:
 
 @asynccontextmanager
 async def daemon(host: str = "") -> AsyncIterator[DaemonAsyncStub]:
-    """The node's own daemon.
+    """Yields a stub for the local daemon.
 
     Raises:
-        CliError: when it does not run.
-        OrchError: when a call inside fails.
+        CliError: the daemon is not running.
+        OrchError: a call fails.
     """
     path = daemon_socket(host)
     check_socket(path, "the node's daemon", _how_to_start())
-    from orch_rpc.channels import unix_channel  # first: orch_rpc holds grpc to TLS 1.3
+    from orch_rpc.channels import unix_channel  # first: orch_rpc restricts grpc to TLS 1.3
 
     async with unix_channel(path) as channel:
         from orch_proto.daemon_pb2_grpc import DaemonStub
@@ -280,9 +280,9 @@ async def daemon(host: str = "") -> AsyncIterator[DaemonAsyncStub]:
 
 
 @contextmanager
-def calling(doing: str) -> Iterator[None]:
-    """Turns gRPC's errors into ours; ``doing`` as in "cannot list the services"."""
+def calling(action: str) -> Iterator[None]:
+    """Translates gRPC errors into `OrchError`. ``action`` completes the message "cannot ..."."""
     from orch_rpc.errors import rpc_errors
 
-    with rpc_errors(doing):
+    with rpc_errors(action):
         yield

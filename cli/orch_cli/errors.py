@@ -1,10 +1,9 @@
-"""Errors of the command line.
+"""Errors and exit statuses of the command line.
 
-CliError          anything that ends a command with a message in three parts and an exit status
-└── UsageError    the command line itself is wrong: status 125 for an unknown flag, as docker's, else 1
+CliError          a failure with a message and an exit status
+└── UsageError    invalid arguments: status 125 for an unknown flag, as in Docker, otherwise 1
 
-Errors of a manager arrive as ``orch_rpc.errors.OrchError``, of a stack file as ``compose.report.ComposeError``;
-``main`` prints them all alike.
+``main`` prints these in the same format as `OrchError` from a manager and `ComposeError` from a stack file.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ EXIT_PLAN_ERROR = 255
 
 
 class CliError(Exception):
-    """What failed, why, and what to do next; raised by commands, printed by ``main``.
+    """An error that ends a command.
 
     Args:
         what: what failed.
-        why: the reason; may be empty where ``what`` says it all.
-        advice: what to do next.
-        status: the exit status of the process.
+        why: the reason, unless it is obvious from ``what``.
+        advice: what the user can do about it.
+        status: the exit status.
     """
 
     def __init__(self, what: str, why: str = "", advice: str = "", *, status: int = EXIT_ERROR) -> None:
@@ -34,10 +33,10 @@ class CliError(Exception):
 
 
 class UsageError(CliError):
-    """Raised when the command line cannot be understood."""
+    """Raised when the arguments are invalid."""
 
 
 def format_error(what: str, why: str = "", advice: str = "") -> str:
-    """The message as people see it: what and why on the first line, what to do on the second."""
+    """Formats an error with the failure and its reason on the first line, and the advice on the second."""
     first = f"orch: {what}: {why}" if why else f"orch: {what}"
     return f"{first}\n      {advice}" if advice else first

@@ -31,7 +31,7 @@ _MISSES_SUSPECT: Final = 2
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
 _READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus", "AuditLog"})
-_NO_ANSWER: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
 
 
@@ -48,16 +48,16 @@ class ContactLost(Unavailable):
 
 
 def probe_request(*, stale: bool = False) -> ListRequest:
-    """A read that matches nothing and that every role may make."""
+    """Returns a read that matches nothing and that every role may make."""
     return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
 
 
 async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
-    """Whether a manager answers and, unless ``stale`` is set, has a quorum. A denial is an answer."""
+    """Returns whether a manager answers and, unless ``stale`` is set, has a quorum. A denial is an answer."""
     try:
         await ControlStub(channel).List(probe_request(stale=stale), timeout=PROBE_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
-        return error.code() not in _NO_ANSWER
+        return error.code() not in _NO_RESPONSE
     return True
 
 
@@ -170,7 +170,7 @@ class FailoverChannel:
                 probe.cancel()
 
     def unary_unary(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """See `grpc.aio.Channel`."""
+        """Returns a callable for a unary method that fails over to another manager."""
 
         async def attempt(manager: str, request: Any, options: dict[str, Any]) -> Any:
             is_read = _is_read(path, request)
@@ -202,7 +202,7 @@ class FailoverChannel:
         return invoke
 
     def unary_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """See `grpc.aio.Channel`."""
+        """Returns a callable for a server-streaming method, guarded by a watchdog."""
 
         async def invoke(request: Any, **options: Any) -> AsyncIterator[Any]:
             if self._failed:
@@ -217,7 +217,7 @@ class FailoverChannel:
         return invoke
 
     def stream_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """See `grpc.aio.Channel`. Without a request iterator, the result is gRPC's own call, with no watchdog."""
+        """Returns a callable for a bidirectional method. Without a request iterator, the call has no watchdog."""
 
         def invoke(requests: AsyncIterator[Any] | None = None, **options: Any) -> Any:
             manager, channel = self._current, self._channels[self._current]
@@ -262,7 +262,7 @@ def _is_read(path: str, request: object) -> bool:
 
 
 def _is_subscription(request: object) -> bool:
-    """Whether a stream has no natural end. Its caller opens it again after a failure."""
+    """Returns whether a stream has no natural end. Its caller opens it again after a failure."""
     return (
         request.options.follow
         if isinstance(request, LogsRequest)

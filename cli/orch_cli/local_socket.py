@@ -1,4 +1,4 @@
-"""The manager's socket of this host, found without what the way to other hosts needs."""
+"""Finds the local manager's socket without the slow imports that remote connections need."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SCHEME = "unix://"
 
 
 def own_socket() -> str:
-    """Of this host's node: for an ordinary user the one that they run themselves, if they do or there is no other."""
+    """Returns the local manager's socket. A non-root user gets their own daemon's, if it runs or is the only choice."""
     runtime = os.environ.get("XDG_RUNTIME_DIR", "")
     if os.geteuid() != 0 and runtime.startswith("/"):
         own = os.path.join(runtime, "orch")
@@ -22,8 +22,8 @@ def own_socket() -> str:
     return _SYSTEM_SOCKET
 
 
-def config_folder() -> str:
-    """Where contexts are kept."""
+def config_directory() -> str:
+    """Returns the directory in which contexts are stored."""
     chosen = os.environ.get(CONFIG_VARIABLE, "")
     if chosen:
         return chosen
@@ -32,11 +32,11 @@ def config_folder() -> str:
 
 
 def plain_socket(host: str) -> str:
-    """The socket that is meant, where that is plain to see; empty where `connection.find_target` has to look."""
+    """Returns the target socket if no context is involved. If the result is empty, use `connection.find_target`."""
     text = host or os.environ.get(HOST_VARIABLE, "")
     if text:
         text = text.removeprefix(_SCHEME)
         return text if text.startswith("/") else ""
-    if os.environ.get(CONTEXT_VARIABLE, "") or os.path.exists(os.path.join(config_folder(), "current")):
+    if os.environ.get(CONTEXT_VARIABLE, "") or os.path.exists(os.path.join(config_directory(), "current")):
         return ""
     return own_socket()

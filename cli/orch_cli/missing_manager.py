@@ -8,7 +8,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 
 
 def missing_manager_error(info: daemon_pb2.NodeInfoResponse) -> CliError:
-    """The cause and the next step, given what the daemon reports about its node."""
+    """Returns an error with the cause and remedy, based on the state that the daemon reports."""
     if info.state == daemon_pb2.MEMBERSHIP_STATE_LOCKED:
         why, advice = "it is locked", "run `orch cluster unlock` on this node"
     elif info.state == daemon_pb2.MEMBERSHIP_STATE_ERROR:

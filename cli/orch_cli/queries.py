@@ -1,4 +1,4 @@
-"""What commands share: reading objects, filters, names, doing the same to several objects."""
+"""Helpers shared by commands: fetching objects, parsing filters and acting on several objects."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 
 
-def kind_word(kind: ObjectKind.ValueType) -> str:
-    """``service`` for OBJECT_KIND_SERVICE."""
+def kind_name(kind: ObjectKind.ValueType) -> str:
+    """Returns ``service`` for OBJECT_KIND_SERVICE."""
     return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
 
 
-def content(item: Object) -> Message:
-    """The object inside the envelope."""
+def unwrap(item: Object) -> Message:
+    """Returns the message inside an `Object` wrapper."""
     which = item.WhichOneof("object")
     assert which is not None, "the manager sent an empty object"
     message: Message = getattr(item, which)
@@ -42,61 +42,61 @@ async def fetch(stub: ControlAsyncStub, kind: ObjectKind.ValueType, filters: Seq
     token = ""
     while True:
         request = ListRequest(kind=kind, filters=filters, paged=True, page_token=token, brief=True)
-        with calling(f"list the {kind_word(kind)}s"):
-            answer = await stub.List(request, timeout=CALL_TIMEOUT_S)
-        items += map(content, answer.objects)
-        token = answer.next_page_token
+        with calling(f"list the {kind_name(kind)}s"):
+            response = await stub.List(request, timeout=CALL_TIMEOUT_S)
+        items += map(unwrap, response.objects)
+        token = response.next_page_token
         if not token:
             return items
 
 
 async def get(stub: ControlAsyncStub, kind: ObjectKind.ValueType, reference: str) -> Message:
-    """One object by id, prefix of an id, or name."""
-    with calling(f"find the {kind_word(kind)} {reference}"):
-        answer = await stub.Get(GetRequest(kind=kind, reference=reference), timeout=CALL_TIMEOUT_S)
-    return content(answer.object)
+    """Fetches an object by name, ID or ID prefix."""
+    with calling(f"find the {kind_name(kind)} {reference}"):
+        response = await stub.Get(GetRequest(kind=kind, reference=reference), timeout=CALL_TIMEOUT_S)
+    return unwrap(response.object)
 
 
 async def nodes_by_id(stub: ControlAsyncStub) -> dict[str, Node]:
-    """All nodes: task lists show their names, and whether they are heard of."""
+    """Returns all nodes by ID."""
     return {node.id: node for node in await fetch(stub, OBJECT_KIND_NODE) if isinstance(node, Node)}
 
 
 def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]:
-    """``KEY=VALUE`` options as filters; the values of one key are alternatives.
+    """Parses ``KEY=VALUE`` options into filters. Values of the same key are ORed.
 
     Raises:
-        UsageError: for another form or an unknown key.
+        UsageError: an option is malformed or has an unknown key.
     """
     found: dict[str, list[str]] = {}
     for text in values:
         key, equals, value = text.partition("=")
         if not equals:
-            raise UsageError(f"cannot read the filter {text!r}", "it has no =", "write KEY=VALUE")
+            raise UsageError(f"invalid filter {text!r}", "it has no =", "use KEY=VALUE")
         if key not in known:
             hint = nearest(key, known) or f"known: {', '.join(sorted(known))}"
-            raise UsageError(f"the filter {key!r} is unknown here", "", hint)
+            raise UsageError(f"the filter {key!r} is not supported by this command", "", hint)
         found.setdefault(key, []).append(value)
     return [Filter(key=key, values=items) for key, items in found.items()]
 
 
 def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
-    """``NAME=VALUE`` options; a name alone has the empty value.
+    """Parses ``NAME=VALUE`` options. A bare name gets an empty value.
 
     Raises:
-        UsageError: for a missing name.
+        UsageError: a name is missing.
     """
     result = {}
     for text in values:
         name, _, value = text.partition("=")
         if not name:
-            raise UsageError(f"cannot read the {what} {text!r}", "the name is missing", "write NAME=VALUE")
+            raise UsageError(f"invalid {what} {text!r}", "the name is missing", "use NAME=VALUE")
         result[name] = value
     return result
 
 
 async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[None]]) -> int:
-    """Does the same to several objects: all are tried, failures told as they come; the status says if one was."""
+    """Runs ``work`` for every reference, printing errors as they occur. Returns `EXIT_ERROR` if any failed."""
     from orch_rpc.errors import OrchError
 
     status = EXIT_OK
@@ -110,5 +110,5 @@ async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[No
 
 
 def note(text: str) -> None:
-    """Something for people, on standard error."""
+    """Prints a message to standard error."""
     print(text, file=sys.stderr)

@@ -44,7 +44,7 @@ class Outage:
         return f"{self.cause.what}: {self.cause.why}; reconnecting"
 
     def failure(self) -> Unavailable:
-        """The error for a command that gives up."""
+        """Returns the error for a command that gives up."""
         why = f"{self.cause.why}, and reconnecting failed for {time.monotonic() - self._started_s:.0f} s"
         return Unavailable(self.cause.what, f"{why}; the current state is unknown", self.cause.advice)
 
@@ -60,12 +60,12 @@ class Outage:
         self._pause_s = min(2 * self._pause_s, _LAST_PAUSE_S)
 
 
-async def retrying(read: Callable[[], Awaitable[T]], doing: str, cause: OrchError | None = None) -> T:
+async def retrying(read: Callable[[], Awaitable[T]], action: str, cause: OrchError | None = None) -> T:
     """Repeats a read until a manager answers, and reports an outage on standard error.
 
     Args:
         read: must be safe to repeat.
-        doing: for messages, as in "cannot read the logs".
+        action: for messages, as in "cannot read the logs".
         cause: the error, if contact has been lost already.
 
     Raises:
@@ -79,7 +79,7 @@ async def retrying(read: Callable[[], Awaitable[T]], doing: str, cause: OrchErro
         if outage is not None:
             await outage.pause()
         try:
-            with calling(doing):
+            with calling(action):
                 result = await read()
         except (Unavailable, OutcomeUnknown) as error:
             cause = error
@@ -90,14 +90,14 @@ async def retrying(read: Callable[[], Awaitable[T]], doing: str, cause: OrchErro
 
 
 async def resuming(
-    stub: ControlAsyncStub, open_stream: Callable[[], AsyncIterable[T]], doing: str, *, gap_warning: str = ""
+    stub: ControlAsyncStub, open_stream: Callable[[], AsyncIterable[T]], action: str, *, gap_warning: str = ""
 ) -> AsyncIterator[T]:
     """Yields the messages of a stream, and opens it again after each outage.
 
     Args:
         stub: the control API.
         open_stream: makes the call.
-        doing: for messages, as in "cannot read the logs".
+        action: for messages, as in "cannot read the logs".
         gap_warning: printed after an outage, if the stream cannot catch up.
 
     Raises:
@@ -106,11 +106,11 @@ async def resuming(
     while True:
         opened_s = time.monotonic()
         try:
-            with calling(doing):
+            with calling(action):
                 async for message in open_stream():
                     yield message
         except Unavailable as error:
-            await retrying(lambda: stub.List(probe_request(), timeout=CALL_TIMEOUT_S), doing, error)
+            await retrying(lambda: stub.List(probe_request(), timeout=CALL_TIMEOUT_S), action, error)
             await asyncio.sleep(opened_s + _LAST_PAUSE_S - time.monotonic())
             if gap_warning:
                 note(f"orch: {gap_warning}")

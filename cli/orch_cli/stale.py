@@ -1,4 +1,4 @@
-"""``orch --stale``: reads that a manager answers from what it knows, also while there is no leader."""
+"""``orch --stale``: lets a manager serve reads from its local state, even without a leader."""
 
 from __future__ import annotations
 
@@ -13,34 +13,30 @@ _METADATA: Final = (("orch-stale", "1"),)
 
 
 def wants_stale() -> bool:
-    """Whether ``--stale`` was given, or the environment asks for it."""
+    """Returns whether ``--stale`` or ORCH_STALE is set."""
     return os.environ.get(STALE_VARIABLE, "") not in ("", "0")
 
 
 class StaleChannel:
-    """A channel whose reads need not be current. Writes are not changed by it.
-
-    Args:
-        channel: does the work.
-    """
+    """A channel wrapper that permits stale reads. Writes are not affected."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._channel = channel
 
     def unary_unary(self, *arguments: Any, **options: Any) -> Callable[..., Any]:
-        """See `grpc.aio.Channel`."""
+        """Returns a callable for a unary method that permits stale reads."""
         return _marked(self._channel.unary_unary(*arguments, **options))
 
     def unary_stream(self, *arguments: Any, **options: Any) -> Callable[..., Any]:
-        """See `grpc.aio.Channel`."""
+        """Returns a callable for a server-streaming method that permits stale reads."""
         return _marked(self._channel.unary_stream(*arguments, **options))
 
     def stream_unary(self, *arguments: Any, **options: Any) -> Any:
-        """See `grpc.aio.Channel`."""
+        """Delegates to the wrapped channel."""
         return self._channel.stream_unary(*arguments, **options)
 
     def stream_stream(self, *arguments: Any, **options: Any) -> Any:
-        """See `grpc.aio.Channel`."""
+        """Delegates to the wrapped channel."""
         return self._channel.stream_stream(*arguments, **options)
 
 

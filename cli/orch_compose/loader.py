@@ -22,8 +22,8 @@ from orch_compose.syntax.report import ComposeError, Problem, Report, nearest
 from orch_compose.syntax.view import MappingView
 
 if TYPE_CHECKING:
-    from orch_cli.build.request import Build
     from orch_compose.project import ReadFile
+    from orch_model.build.spec import Build
     from orch_proto.specs_pb2 import StackSpec
 
 __all__ = [

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from orch_cli.build.request import is_remote
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
+from orch_model.build.spec import is_remote
 
 
 def rebase_project(root: MapNode, folder: str) -> MapNode:

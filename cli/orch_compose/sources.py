@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.build.request import is_remote
 from orch_compose.check import check_file
 from orch_compose.extends import Extending
 from orch_compose.merge import as_pairs, merge_files
@@ -24,6 +23,7 @@ from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null, 
 from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
 from orch_compose.syntax.yaml_reader import read_yaml
+from orch_model.build.spec import is_remote
 from orch_proto import defaults
 
 if TYPE_CHECKING:

@@ -230,7 +230,7 @@ class Client:
             judgement = judged(error)
             if judgement is None:
                 why = (error.details() or "").split("\n")
-                self.history.refuse(why[1] if len(why) > 1 else "nobody listens")
+                self.history.refuse(why[1] if len(why) > 1 else "nothing is listening")
                 return None
             outcome = judgement
         answered_ns = NEVER_NS if outcome is Outcome.UNKNOWN else self.history.now_ns()

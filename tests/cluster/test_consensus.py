@@ -197,7 +197,7 @@ def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) 
     assert not before & after, "each manager is another member now"
     assert acknowledged(ran.history) > 50
     # Only a manager that is being removed may turn clients away, and then says so.
-    refused = [reason for reason in ran.history.refused if "nobody listens" not in reason]
+    refused = [reason for reason in ran.history.refused if "nothing is listening" not in reason]
     assert all("was removed from the cluster" in reason for reason in refused), ran.history.refused
 
 

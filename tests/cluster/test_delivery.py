@@ -73,7 +73,7 @@ def test_an_image_is_delivered_to_all_nodes(apart: Playground, tmp_path: Path) -
     delivered = apart.orch("image", "push", "--to-cluster", "mine:1")
     assert delivered.stderr.count("mine:1 delivered to ") == 2
     again = apart.orch("image", "push", "--to-cluster", "mine:1")
-    assert "all 3 ready nodes have it already" in again.stderr
+    assert "all 3 ready nodes already have the image" in again.stderr
     archive = tmp_path / "mine.tar"
     apart.orch("image", "save", "mine:1", "-o", str(archive))
     apart.orch("image", "rm", "--force", "mine:1", "test:1")

@@ -49,7 +49,7 @@ def test_a_global_service_runs_once_on_every_node_that_suits(trio: Playground) -
         wait_for(lambda: trio.orch("logs", "--raw", "all_watcher").stdout.count("two") == 3, "the words of all")
 
         nowhere = trio.deploy("all", stack("two", "node.hostname == nobody"))
-        assert "no node takes tasks and meets its constraints" in nowhere.stdout + nowhere.stderr
+        assert "no active node meets its constraints" in nowhere.stdout + nowhere.stderr
         wait_for(lambda: not trio.running("all_watcher"), "the end of all tasks")
     finally:
         trio.orch("node", "update", "--availability", "active", second)

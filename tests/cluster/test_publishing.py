@@ -54,7 +54,7 @@ def test_a_task_is_told_who_calls_on_whatever_node(published: tuple[Playground, 
     for node in playground.nodes:
         seen = wait_for(lambda node=node: ask(playground, node.number, 8093), "an answer")  # type: ignore[misc]
         assert seen == (task.id[:12], str(playground.layout.gateway))
-    assert "told: *:8093->8/tcp on every node; tasks are told the client's address (PROXY protocol v2)" in said
+    assert "told: *:8093->8/tcp on every node; tasks receive the client's address (PROXY protocol v2)" in said
 
 
 def test_host_mode_is_the_tasks_own_node(published: tuple[Playground, str]) -> None:

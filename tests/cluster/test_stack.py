@@ -453,7 +453,7 @@ services:
     failed = clean.deploy("sick", text.format(word="two", test="false"), ok=False)
     assert failed.status == 3, failed
     clean.wait_running("sick_web", 1)
-    assert "sick_web gets new tasks" in clean.orch("service", "restart", "web").stdout
+    assert "sick_web is restarting" in clean.orch("service", "restart", "web").stdout
     (second,) = clean.wait_running("sick_web", 1)
     assert second.id != first.id
     clean.deploy("sick", text.format(word="three", test="true"))

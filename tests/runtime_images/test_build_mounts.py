@@ -16,7 +16,6 @@ from building import FolderBuilder
 from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_session import BuildEnvironment
 from orch_cli.build import client
-from orch_cli.build.request import Build
 from orch_images.build.events import BuildEvent, EventKind
 from orch_images.build.runner import RunSettings
 from orch_images.build_errors import BuildError, DockerfileError, StepFailed
@@ -24,6 +23,7 @@ from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
 from orch_model.build.session import BuildSession
+from orch_model.build.spec import Build
 
 Context = Callable[..., Path]
 

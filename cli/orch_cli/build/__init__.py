@@ -1,5 +1,5 @@
-"""The client's side of a build: what is wished, the folder that is sent, what is shown meanwhile.
+"""The client side of an image build: sends the request and the build context, and shows progress.
 
-`orch build` is typed again and again, and most builds have little to do: here nothing is imported but what a build
-needs, and no module that is slow to import (typing, dataclasses, argparse, grpc); see `tests/unit/cli/test_start.py`.
+Most builds are cached, so start-up time matters. The code path of a plain build avoids modules that are slow to import
+(typing, dataclasses, argparse, grpc). `tests/unit/cli/test_start.py` enforces this.
 """

@@ -1,15 +1,16 @@
-"""Has a node build an image: the conversation of `orch_model.build.session`, from the client's side."""
+"""Runs a build on a node: the client side of the protocol in `orch_model.build.session`."""
 
 from __future__ import annotations
 
 import os
 import stat
 
-from orch_cli.build.listing import list_folder, read_ignore_rules
-from orch_cli.build.request import is_remote
+from orch_cli.build.listing import list_directory, read_ignore_rules
+from orch_cli.build.request import encode_request
 from orch_cli.errors import CliError
 from orch_model.build import session as protocol
 from orch_model.build.session import BuildSession, SessionBroken
+from orch_model.build.spec import is_remote
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,59 +18,59 @@ if TYPE_CHECKING:
     from typing import Any, Protocol
 
     from orch_cli.build.listing import Entry
-    from orch_cli.build.request import Build
+    from orch_model.build.spec import Build
 
     class Progress(Protocol):
-        """Shows what happens."""
+        """A display for build events."""
 
         def show(self, event: list[object]) -> None:
-            """Takes an event: its kind, the number of the step, a text, and the seconds since the step began."""
+            """Shows an event: its kind, step number, text, and the seconds since the step started."""
 
         def close(self) -> None:
-            """Called when the build is over, also by an error."""
+            """Finishes the display, whether or not the build succeeded."""
 
 
-def build(session: BuildSession, wished: Build, progress: Progress | None) -> str:
-    """Has an image built; returns its id.
+def build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
+    """Builds an image and returns its ID.
 
     Args:
-        session: with the node.
-        wished: what shall be built.
-        progress: shows what happens; None: nobody wants to know.
+        session: the connection to the node.
+        spec: what to build.
+        progress: the display for build events, or None for a quiet build.
 
     Raises:
-        CliError: it cannot be built, or the folder cannot be read.
+        CliError: the build failed, or the context cannot be read.
     """
-    if wished.agents or any(map(is_remote, (wished.context, *wished.folders.values()))):
+    if spec.agents or any(map(is_remote, (spec.context, *spec.folders.values()))):
         from orch_cli.build.inputs import local_inputs  # Slow to import, and most builds do not need it.
 
-        with local_inputs(wished) as local:
+        with local_inputs(spec) as local:
             return _build(session, local, progress)
-    return _build(session, wished, progress)
+    return _build(session, spec, progress)
 
 
-def _build(session: BuildSession, wished: Build, progress: Progress | None) -> str:
-    wish = {"version": protocol.VERSION, **wished.wish(progress=progress is not None)}
-    folders = {"": wished.context, **wished.folders}
-    listings = _list_folders(folders, wished.dockerfile_path, str(wish["dockerfile"]))
-    wish["context"] = listings[""]
-    if wished.folders:
-        wish["folders"] = {name: listings[name] for name in wished.folders}
+def _build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
+    request = {"version": protocol.VERSION, **encode_request(spec, progress=progress is not None)}
+    directories = {"": spec.context, **spec.folders}
+    listings = _list_contexts(directories, spec.dockerfile_path, str(request["dockerfile"]))
+    request["context"] = listings[""]
+    if spec.folders:
+        request["folders"] = {name: listings[name] for name in spec.folders}
     agents = None
-    if wished.agents:
-        from orch_cli.build.ssh import Agents
+    if spec.agents:
+        from orch_cli.build.ssh import SshAgentProxy
 
-        agents = Agents(session, wished.agents)
-    what = f"cannot build {wished.image}" if wished.image else "cannot build the image"
+        agents = SshAgentProxy(session, spec.agents)
+    what = f"cannot build {spec.image}" if spec.image else "cannot build the image"
     try:
-        session.send_json(protocol.REQUEST, wish)
+        session.send_json(protocol.REQUEST, request)
         while True:
             kind, content = session.receive()
             if kind == protocol.EVENT and progress is not None:
                 progress.show(protocol.parse_json(content))
             elif kind == protocol.NEED:
-                for folder, entry in _requested_files(protocol.parse_json(content), listings):
-                    _send_file(session, folder, entry)
+                for directory, entry in _requested_files(protocol.parse_json(content), listings):
+                    _send_file(session, directory, entry)
             elif kind == protocol.RESULT:
                 return _image_id(protocol.parse_json(content))
             elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE) and agents is not None:
@@ -77,35 +78,35 @@ def _build(session: BuildSession, wished: Build, progress: Progress | None) -> s
             elif kind == protocol.FAILURE:
                 raise CliError(what, protocol.parse_json(content)["message"])
     except SessionBroken as error:
-        raise CliError(what, str(error), "look at the log of orchd on the node") from error
+        raise CliError(what, str(error), "check the orchd log on the node") from error
     finally:
         if progress is not None:
             progress.close()
 
 
-def _list_folders(folders: Mapping[str, str], dockerfile: str, dockerfile_text: str) -> dict[str, dict[str, Any]]:
-    """What the node is told of each folder."""
-    owner = _owner()
+def _list_contexts(directories: Mapping[str, str], dockerfile: str, dockerfile_text: str) -> dict[str, dict[str, Any]]:
+    """Returns the listing of each build context, by name."""
+    owner = _cache_owner()
     listings: dict[str, dict[str, Any]] = {}
-    for name, folder in folders.items():
-        if not folder:
+    for name, directory in directories.items():
+        if not directory:
             listings[name] = {"folder": "", "owner": "", "entries": []}
             continue
-        if not os.path.isdir(folder):
-            raise CliError(f"cannot build from {folder}", "there is no such folder", "correct the path")
-        rules = read_ignore_rules(folder, os.path.join(folder, "Dockerfile") if name else dockerfile)
+        if not os.path.isdir(directory):
+            raise CliError(f"cannot build from {directory}", "no such directory", "correct the path")
+        rules = read_ignore_rules(directory, os.path.join(directory, "Dockerfile") if name else dockerfile)
         used = None
         if name:
             from orch_cli.build.used_paths import UsedPaths, copied_patterns
 
             if patterns := copied_patterns(dockerfile_text, name):
-                used = UsedPaths(folder, patterns)
-        listings[name] = {"folder": folder, "owner": owner, "entries": list_folder(folder, rules, used)}
+                used = UsedPaths(directory, patterns)
+        listings[name] = {"folder": directory, "owner": owner, "entries": list_directory(directory, rules, used)}
     return listings
 
 
 def _requested_files(request: object, listings: Mapping[str, dict[str, Any]]) -> list[tuple[str, Entry]]:
-    """Returns the folder and entry of each file that the node requests. Only listed regular files are sent."""
+    """Returns the directory and entry of each file that the node requests. Only listed regular files are sent."""
     match request:
         case [str(name), list(positions)] if name in listings:
             entries = listings[name]["entries"]
@@ -122,8 +123,8 @@ def _image_id(result: object) -> str:
     raise SessionBroken("the node sent an invalid image ID")
 
 
-def _send_file(session: BuildSession, folder: str, entry: Entry) -> None:
-    path = f"{folder}/{entry[0]}"
+def _send_file(session: BuildSession, directory: str, entry: Entry) -> None:
+    path = f"{directory}/{entry[0]}"
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
@@ -134,28 +135,28 @@ def _send_file(session: BuildSession, folder: str, entry: Entry) -> None:
             os.close(descriptor)
     except OSError as error:
         why = error.strerror or str(error)
-        raise CliError(f"cannot read {path}", why, "correct it, or keep it out with .dockerignore") from error
+        raise CliError(f"cannot read {path}", why, "fix it, or exclude it in .dockerignore") from error
 
 
-def _owner() -> str:
-    """A secret of this user, by which the node finds what it has of their folders. Empty: it shall keep nothing."""
+def _cache_owner() -> str:
+    """Returns the per-user secret that keys the node's cache of build contexts. An empty string disables the cache."""
     base = os.environ.get("XDG_CACHE_HOME", "") or os.path.join(os.path.expanduser("~"), ".cache")
     path = os.path.join(base, "orch", "builder-id")
     try:
         with open(path, encoding="ascii") as stream:
             return stream.read(64)
     except FileNotFoundError:
-        return _new_owner(path)
+        return _create_cache_owner(path)
     except (OSError, ValueError):
         return ""
 
 
-def _new_owner(path: str) -> str:
+def _create_cache_owner(path: str) -> str:
     secret = os.urandom(32).hex()
     try:
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as stream:
             stream.write(secret)
-    except OSError:  # another build was quicker, or there is no place for it
+    except OSError:  # a concurrent build created it first, or the directory is not writable
         return ""
     return secret

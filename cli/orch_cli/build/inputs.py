@@ -11,17 +11,17 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from orch_cli.build.listing import IGNORE_FILE
-from orch_cli.build.request import Build, is_remote
 from orch_cli.build.ssh import read_agents
 from orch_cli.errors import CliError
 from orch_model.build import git_checkout
+from orch_model.build.spec import Build, is_remote
 
 _PASSPHRASE_TIMEOUT_S = 120
 
 
 @contextmanager
 def local_inputs(build: Build) -> Iterator[Build]:
-    """Yields a copy of the build that names only local folders and agent sockets. Removes them afterwards.
+    """Yields a copy of the build that names only local directories and agent sockets. Removes them afterwards.
 
     Raises:
         CliError: a repository cannot be fetched, or a key cannot be loaded.
@@ -39,7 +39,7 @@ def local_inputs(build: Build) -> Iterator[Build]:
         keep_git = isinstance(arguments, dict) and arguments.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR") in ("1", "true")
 
         def fetch(url: str, *files: str) -> str:
-            return _fetch(url, _temporary_folder(cleanup), environment, files, keep_git=keep_git)
+            return _fetch(url, _temporary_directory(cleanup), environment, files, keep_git=keep_git)
 
         if is_remote(build.context):
             dockerfile = build.dockerfile or "Dockerfile"
@@ -50,12 +50,12 @@ def local_inputs(build: Build) -> Iterator[Build]:
         yield local
 
 
-def _temporary_folder(cleanup: ExitStack) -> Path:
+def _temporary_directory(cleanup: ExitStack) -> Path:
     return Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="orch-build-"))).resolve()
 
 
 def _fetch(url: str, target: Path, environment: dict[str, str], files: tuple[str, ...], *, keep_git: bool) -> str:
-    """Checks out a context that must contain ``files``, and returns its folder."""
+    """Checks out a context that must contain ``files``, and returns its directory."""
     what = f"cannot build from {git_checkout.without_credentials(url)}"
     try:
         source = git_checkout.parse(f"https://{url}" if url.startswith("github.com/") else url)
@@ -64,20 +64,20 @@ def _fetch(url: str, target: Path, environment: dict[str, str], files: tuple[str
         raise CliError(what, str(error)) from error
     except FileNotFoundError as error:
         raise CliError(what, "git is not installed on this host", "install git") from error
-    folder = target / source.folder
-    ignore_files = filter(Path.exists, (folder / f"{name}{IGNORE_FILE}" for name in ("", "Dockerfile", *files)))
-    for path in (folder, *(folder / name for name in files), *ignore_files):
+    directory = target / source.folder
+    ignore_files = filter(Path.exists, (directory / f"{name}{IGNORE_FILE}" for name in ("", "Dockerfile", *files)))
+    for path in (directory, *(directory / name for name in files), *ignore_files):
         # A symbolic link in the repository must not expose the client's files.
         if not path.exists() or not path.resolve().is_relative_to(target):
             why = f"{path.relative_to(target)} is not in the repository"
-            raise CliError(what, why, "check the folder in URL#REF:FOLDER and the name of the Dockerfile")
-    return str(folder.resolve())
+            raise CliError(what, why, "check the directory in URL#REF:DIRECTORY and the name of the Dockerfile")
+    return str(directory.resolve())
 
 
 def _start_agent(key: str, cleanup: ExitStack) -> str:
     """Starts an SSH agent that holds one key, and returns its socket."""
-    socket = str(_temporary_folder(cleanup) / "agent")
-    what, hint = f"cannot load the SSH key {key}", "load it with ssh-add, and leave out the path"
+    socket = str(_temporary_directory(cleanup) / "agent")
+    what, hint = f"cannot load the SSH key {key}", "load it with ssh-add, and omit the path"
     try:
         agent = cleanup.enter_context(
             subprocess.Popen(["ssh-agent", "-D", "-a", socket], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)

@@ -1,7 +1,7 @@
-"""What is in a build's folder, as the node is told it: it asks for the files that it lacks.
+"""Lists a build context, so that the node can request only the files that it lacks.
 
-An entry is its path, mode and time of change; then a link's target; or a file's size, time of status change and inode,
-by which the node sees that it has the file already.
+Each entry holds a path, mode and mtime. A symbolic link adds its target. A regular file adds its size, ctime and inode,
+which the node uses to recognise files in its cache.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ if TYPE_CHECKING:
 
 IGNORE_FILE = ".dockerignore"
 _IGNORE_BYTES = 1024 * 1024
-#: A file that changed so short ago may change again without its times telling: it is sent again next time.
-_TOO_NEW_NS = 2_000_000_000
+#: A file modified this recently could change again with the same timestamps, so the next build sends it again.
+_RECENT_CHANGE_NS = 2_000_000_000
 
 
-def read_ignore_rules(folder: str, dockerfile: str) -> IgnoreRules | None:
-    """``<dockerfile>.dockerignore`` where there is one, else the folder's ``.dockerignore``; None: all is sent.
+def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
+    """Reads ``<dockerfile>.dockerignore``, or else the context's ``.dockerignore``. Returns None if neither exists.
 
     Raises:
-        CliError: it cannot be read, or a pattern is malformed.
+        CliError: the file cannot be read, or a pattern is malformed.
     """
-    for path in (f"{dockerfile}.dockerignore", os.path.join(folder, IGNORE_FILE)):
+    for path in (f"{dockerfile}.dockerignore", os.path.join(directory, IGNORE_FILE)):
         if not os.path.exists(path):
             continue
         data = read_bytes(path, _IGNORE_BYTES, "correct or remove it")
@@ -47,19 +47,19 @@ def read_ignore_rules(folder: str, dockerfile: str) -> IgnoreRules | None:
     return None
 
 
-def list_folder(folder: str, rules: IgnoreRules | None, used: Container[str] | None = None) -> list[Entry]:
-    """The entries below a folder, each folder before its content, in the same order whatever the disk's.
+def list_directory(directory: str, rules: IgnoreRules | None, used: Container[str] | None = None) -> list[Entry]:
+    """Lists a directory tree in a deterministic order, with each directory before its contents.
 
-    With `used`, only those paths are listed.
+    If `used` is given, only those paths are listed.
 
     Raises:
-        CliError: it cannot be read, or is larger than a build's folder may be.
+        CliError: the directory cannot be read, or exceeds the limits of a build context.
     """
     entries: list[Entry] = []
     size = 0
-    newest_ns = time.time_ns() - _TOO_NEW_NS
+    newest_ns = time.time_ns() - _RECENT_CHANGE_NS
     try:
-        for path, status, target in _walk(folder, rules, used):
+        for path, status, target in _walk(directory, rules, used):
             mode = status.st_mode
             entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
             if stat.S_ISREG(mode):
@@ -70,25 +70,25 @@ def list_folder(folder: str, rules: IgnoreRules | None, used: Container[str] | N
                 entry.append(target)
             entries.append(entry)
             if len(entries) > ENTRIES_MAX or size > CONTEXT_BYTES_MAX:
-                most = f"{ENTRIES_MAX} entries" if len(entries) > ENTRIES_MAX else f"{CONTEXT_BYTES_MAX >> 30} GiB"
-                why = f"it has more than {most}"
-                raise CliError(f"cannot build from {folder}", why, f"keep what is not needed out with {IGNORE_FILE}")
+                limit = f"{ENTRIES_MAX} entries" if len(entries) > ENTRIES_MAX else f"{CONTEXT_BYTES_MAX >> 30} GiB"
+                why = f"it has more than {limit}"
+                raise CliError(f"cannot build from {directory}", why, f"exclude unneeded files in {IGNORE_FILE}")
     except OSError as error:
-        why = f"{error.filename or folder}: {error.strerror}"
-        raise CliError(f"cannot read {folder}", why, f"correct it, or keep it out with {IGNORE_FILE}") from error
+        why = f"{error.filename or directory}: {error.strerror}"
+        raise CliError(f"cannot read {directory}", why, f"fix it, or exclude it in {IGNORE_FILE}") from error
     return entries
 
 
 def _walk(
-    folder: str, rules: IgnoreRules | None, used: Container[str] | None
+    directory: str, rules: IgnoreRules | None, used: Container[str] | None
 ) -> Iterator[tuple[str, os.stat_result, str]]:
-    """Path, status and link's target of what is sent. Sockets, pipes and devices are no part of a build's folder."""
-    #: Folders to look into, last one first, with those above them that were left out and may yet be needed.
+    """Yields the path, status and link target of each entry to send. Skips sockets, pipes and devices."""
+    #: A stack of directories to scan, each with its ignored parents, which an exception pattern may bring back.
     pending: list[tuple[str, tuple[tuple[str, os.stat_result], ...]]] = [("", ())]
     needed = set()
     while pending:
         current, above = pending.pop()
-        with os.scandir(f"{folder}/{current}") as scan:
+        with os.scandir(f"{directory}/{current}") as scan:
             found = sorted(scan, key=_name)
         below = []
         for entry in found:
@@ -99,10 +99,10 @@ def _walk(
             kind = stat.S_IFMT(status.st_mode)
             is_kept = rules is None or not rules.ignores(path)
             if is_kept and kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
-                for folder_above, its_status in above:
-                    if folder_above not in needed:
-                        needed.add(folder_above)
-                        yield folder_above, its_status, ""
+                for parent, parent_status in above:
+                    if parent not in needed:
+                        needed.add(parent)
+                        yield parent, parent_status, ""
                 yield path, status, os.readlink(entry.path) if kind == stat.S_IFLNK else ""
             if kind == stat.S_IFDIR and (is_kept or (rules is not None and rules.has_exceptions)):
                 below.append((path, () if is_kept else (*above, (path, status))))

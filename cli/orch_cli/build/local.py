@@ -1,4 +1,4 @@
-"""The short way to a build: the socket of this host's node, without grpc and without a manager."""
+"""The fast path for builds: talks directly to the local node's socket, without gRPC or a manager."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from orch_model.build.session import SOCKET_NAME, BuildSession
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_cli.build.client import Progress
-    from orch_cli.build.request import Build
+    from orch_model.build.spec import Build
 
 
 def connect(host: str) -> socket | None:
-    """A connection to the builder of this host's node; None where another one is meant, or it does not answer."""
+    """Connects to the local builder. Returns None if the target is remote or the builder is unreachable."""
     manager = plain_socket(host)
     if not manager:
         return None
@@ -33,9 +33,9 @@ def connect(host: str) -> socket | None:
     return connection
 
 
-def build_here(connection: socket, wished: Build, progress: Progress | None) -> str:
-    """Builds on this host's node; see `client.build`."""
+def build_locally(connection: socket, spec: Build, progress: Progress | None) -> str:
+    """Builds an image on the local node, closes the connection, and returns the image ID."""
     try:
-        return build(BuildSession(connection), wished, progress)
+        return build(BuildSession(connection), spec, progress)
     finally:
         connection.close()

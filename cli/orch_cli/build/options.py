@@ -1,4 +1,4 @@
-"""The options of ``orch build``: one table, read in a moment where they are plain, by argparse where they are not."""
+"""The options of ``orch build``. One table drives both a fast parser and the argparse fallback."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ else:
 
 TEXT, LIST, SWITCH = "text", "list", "switch"
 
-#: Flags, kind, name of the value, help, and what the value may be.
+#: Flags, kind, metavar, help text and choices of each option.
 OPTIONS: tuple[tuple[tuple[str, ...], str, str, str, tuple[str, ...]], ...] = (
-    (("-t", "--tag"), LIST, "NAME[:TAG]", "name of the image; repeat for more", ()),
-    (("-f", "--file"), TEXT, "FILE", "the Dockerfile (default PATH/Dockerfile); - is standard input", ()),
-    (("--build-arg",), LIST, "NAME=VALUE", "a value for ARG; without = the client's", ()),
-    (("--label",), LIST, "NAME=VALUE", "a label of the image", ()),
+    (("-t", "--tag"), LIST, "NAME[:TAG]", "name of the image (repeatable)", ()),
+    (("-f", "--file"), TEXT, "FILE", "path of the Dockerfile, or - for stdin (default: PATH/Dockerfile)", ()),
+    (("--build-arg",), LIST, "NAME=VALUE", "set an ARG; NAME alone takes the value from the environment", ()),
+    (("--label",), LIST, "NAME=VALUE", "set a label on the image", ()),
     (
         ("--secret",),
         LIST,
         "id=ID[,src=FILE|,env=NAME]",
-        "a secret for RUN --mount=type=secret; without src and env the variable or file named as the id",
+        "secret for RUN --mount=type=secret (default source: the variable or file named ID)",
         (),
     ),
     (("--target",), TEXT, "STAGE", "build up to this stage", ()),
-    (("--network",), TEXT, "MODE", "of RUN: default, host, none", ("default", "host", "none")),
-    (("--platform",), TEXT, "OS/ARCH", "target platform; the default is the node's own", ()),
-    (("--no-cache",), SWITCH, "", "run every step", ()),
-    (("--no-cache-filter",), LIST, "STAGE", "run every step of this stage; repeat for more", ()),
-    (("--cache-from",), LIST, "IMAGE", "use the steps of this image, here or in its registry, as a cache", ()),
-    (("--pull",), SWITCH, "", "ask registries for base images that are there", ()),
-    (("--build-context",), LIST, "NAME=PATH", "a further folder, or docker-image://IMAGE, for FROM and --from", ()),
-    (("--ssh",), LIST, "default|ID[=SOCKET]", "pass on an ssh agent for RUN --mount=type=ssh", ()),
-    (("--add-host",), LIST, "NAME:ADDRESS", "a line of /etc/hosts in RUN", ()),
-    (("--shm-size",), TEXT, "SIZE", "of /dev/shm in RUN, such as 64m", ()),
-    (("--ulimit",), LIST, "NAME=SOFT[:HARD]", "a resource limit in RUN", ()),
-    (("--allow",), LIST, "security.insecure", "grant RUN --security=insecure, where the node allows it", ()),
-    (("--progress",), TEXT, "HOW", f"how to show what happens: {', '.join(STYLES)}", STYLES),
-    (("--iidfile",), TEXT, "FILE", "write the image's id to this file", ()),
-    (("-q", "--quiet"), SWITCH, "", "print the image's id only", ()),
-    (("--node",), TEXT, "NODE", "on this node; else on the manager's own", ()),
+    (("--network",), TEXT, "MODE", "network mode for RUN: default, host or none", ("default", "host", "none")),
+    (("--platform",), TEXT, "OS/ARCH", "target platform (default: the node's platform)", ()),
+    (("--no-cache",), SWITCH, "", "do not use the build cache", ()),
+    (("--no-cache-filter",), LIST, "STAGE", "do not use the cache for this stage (repeatable)", ()),
+    (("--cache-from",), LIST, "IMAGE", "use a local or remote image as a cache source", ()),
+    (("--pull",), SWITCH, "", "always check for newer base images", ()),
+    (("--build-context",), LIST, "NAME=PATH", "additional context: a directory or docker-image://IMAGE", ()),
+    (("--ssh",), LIST, "default|ID[=SOCKET]", "forward an SSH agent to RUN --mount=type=ssh", ()),
+    (("--add-host",), LIST, "NAME:ADDRESS", "add an entry to /etc/hosts for RUN", ()),
+    (("--shm-size",), TEXT, "SIZE", "size of /dev/shm for RUN, such as 64m", ()),
+    (("--ulimit",), LIST, "NAME=SOFT[:HARD]", "set a resource limit for RUN", ()),
+    (("--allow",), LIST, "security.insecure", "permit RUN --security=insecure, if the node allows it", ()),
+    (("--progress",), TEXT, "HOW", f"progress style: {', '.join(STYLES)}", STYLES),
+    (("--iidfile",), TEXT, "FILE", "use the image ID to this file", ()),
+    (("-q", "--quiet"), SWITCH, "", "print only the image ID", ()),
+    (("--node",), TEXT, "NODE", "target node (default: the manager's node)", ()),
 )
 
 
 class BuildArguments(_Namespace):
-    """The options' values as attributes, as argparse gives them: its Namespace without argparse."""
+    """Parsed build options: a stand-in for `argparse.Namespace` that does not import argparse."""
 
     path = "."
     host = ""
@@ -71,8 +71,8 @@ def _attribute(flags: tuple[str, ...]) -> str:
     return flags[-1][2:].replace("-", "_")
 
 
-def read_quickly(words: Sequence[str]) -> BuildArguments | None:
-    """The arguments; None where argparse shall have its say: something is unknown, missing or asks for help."""
+def parse_fast(words: Sequence[str]) -> BuildArguments | None:
+    """Parses the arguments without argparse. Returns None for help requests and errors, which argparse handles."""
     result = BuildArguments()
     known = {flag: option for option in OPTIONS for flag in option[0]}
     for flags, kind, *_ in OPTIONS:
@@ -108,9 +108,9 @@ def read_quickly(words: Sequence[str]) -> BuildArguments | None:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Declare the options for argparse."""
-    help_of_path = "the build's folder (default: the current one); - is a Dockerfile on standard input, and no folder"
-    parser.add_argument("path", metavar="PATH", nargs="?", default=".", help=help_of_path)
+    """Adds the build options to an argparse parser."""
+    path_help = "build context (default: the current directory); - reads a Dockerfile from stdin, with no context"
+    parser.add_argument("path", metavar="PATH", nargs="?", default=".", help=path_help)
     for flags, kind, value, text, choices in OPTIONS:
         if kind == SWITCH:
             parser.add_argument(*flags, action="store_true", help=text)

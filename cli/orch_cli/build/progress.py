@@ -1,4 +1,4 @@
-"""What people see of a build while it runs, in the manner of BuildKit."""
+"""Build progress output in the style of BuildKit."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ STYLES = ("auto", "plain", "tty", "quiet")
 
 
 class PlainBuildProgress:
-    """One line for each event, on standard error."""
+    """A display that prints one line per event to standard error."""
 
     def show(self, event: list[object]) -> None:
         """Writes an event."""
         print(strip_sequences(plain_line(event)).replace("\r", " "), file=sys.stderr, flush=True)
 
     def close(self) -> None:
-        """Nothing is left to say."""
+        """Does nothing."""
 
 
 def make_progress(style: str) -> PlainBuildProgress | TerminalBuildProgress | None:
-    """The progress for ``--progress``; ``auto`` is ``tty`` on a terminal, else ``plain``; None for ``quiet``."""
+    """Returns the display for a ``--progress`` style, or None for ``quiet``."""
     if style == "quiet":
         return None
     if style == "tty" or (style != "plain" and sys.stderr.isatty()):
@@ -36,7 +36,7 @@ def make_progress(style: str) -> PlainBuildProgress | TerminalBuildProgress | No
 
 
 def plain_line(event: list[object]) -> str:
-    """An event as one line of BuildKit's plain progress, without a line feed."""
+    """Formats an event as a line of BuildKit's plain progress, without a line feed."""
     kind, step, text, elapsed_s = event
     lines = {
         "begun": f"#{step} {text}",

@@ -1,4 +1,4 @@
-"""The long way to a build: through a manager to any node. The conversation is the same, its bytes ride on a relay."""
+"""Builds on any node by relaying the build protocol through a manager."""
 
 from __future__ import annotations
 
@@ -19,49 +19,49 @@ from orch_rpc.errors import OrchError, from_call_error
 
 if TYPE_CHECKING:
     from orch_cli.build.client import Progress
-    from orch_cli.build.request import Build
+    from orch_model.build.spec import Build
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-TIMEOUT_S = 3600.0 * 4  # a build may take long; it never takes for ever
+TIMEOUT_S = 3600.0 * 4  # generous, because images can be large
 _OUTCOME_WAIT_S = 2.0
 
 
-async def build_through_manager(stub: ControlAsyncStub, wished: Build, node: str, progress: Progress | None) -> str:
-    """Builds on a node, by default the manager's own; see `client.build`.
+async def build_through_manager(stub: ControlAsyncStub, spec: Build, node: str, progress: Progress | None) -> str:
+    """Builds an image on a node (by default the manager's) and returns its ID.
 
     Raises:
-        CliError: it cannot be built.
-        OrchError: the node cannot be reached.
+        CliError: the build failed.
+        OrchError: the node is unreachable.
     """
     ours, theirs = socket.socketpair()
-    doing = f"build the image {wished.image}" if wished.image else "build the image"
+    action = f"build the image {spec.image}" if spec.image else "build the image"
 
-    def talk() -> str:
+    def run_session() -> str:
         with ours:
-            return build(BuildSession(ours), wished, progress)
+            return build(BuildSession(ours), spec, progress)
 
-    talking = asyncio.create_task(asyncio.to_thread(talk))
-    passing = asyncio.create_task(_pass(stub, theirs, node, doing))
+    session_task = asyncio.create_task(asyncio.to_thread(run_session))
+    relay_task = asyncio.create_task(_relay(stub, theirs, node, action))
     try:
-        await asyncio.wait((talking, passing), return_when=asyncio.FIRST_COMPLETED)
-        if passing.done() and passing.exception() is not None:
+        await asyncio.wait((session_task, relay_task), return_when=asyncio.FIRST_COMPLETED)
+        if relay_task.done() and relay_task.exception() is not None:
             try:
-                await talking
+                await session_task
             except CliError as error:
                 if not isinstance(error.__cause__, SessionBroken):
-                    raise  # the build's own failure says more than the relay's
-            await passing
+                    raise  # the build error is more useful than the relay error
+            await relay_task
         # Hanging up before the node has ended the call would record the build as cancelled.
-        await asyncio.wait((passing,), timeout=_OUTCOME_WAIT_S)
-        return await talking
+        await asyncio.wait((relay_task,), timeout=_OUTCOME_WAIT_S)
+        return await session_task
     finally:
-        passing.cancel()
+        relay_task.cancel()
         with contextlib.suppress(asyncio.CancelledError, OrchError):
-            await passing
+            await relay_task
 
 
-async def _pass(stub: ControlAsyncStub, connection: socket.socket, node: str, doing: str) -> None:
-    """Passes bytes between the conversation's end and the relay."""
+async def _relay(stub: ControlAsyncStub, connection: socket.socket, node: str, action: str) -> None:
+    """Copies bytes in both directions between the build session's socket and the relay."""
     connection.setblocking(False)  # noqa: FBT003 -- the library's
     reader, writer = await asyncio.open_unix_connection(sock=connection)
 
@@ -71,7 +71,7 @@ async def _pass(stub: ControlAsyncStub, connection: socket.socket, node: str, do
             yield SendToNodeRequest(input=RelayInput(data=data))
 
     try:
-        with calling(doing):
+        with calling(action):
             async for output in stub.SendToNode(requests(), timeout=TIMEOUT_S):
                 match output.WhichOneof("output"):
                     case "data":

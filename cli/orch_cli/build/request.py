@@ -1,4 +1,4 @@
-"""What shall be built, as the command line or a stack file says it."""
+"""Encodes a build request for the node, and reads the local files that go into it."""
 
 from __future__ import annotations
 
@@ -6,146 +6,73 @@ import os
 
 from orch_cli.errors import CliError
 from orch_model.build.session import DOCKERFILE_BYTES_MAX
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+from orch_model.build.spec import IMAGE, Build
 
 
-#: Begins the name of an image where a folder could stand (as for docker buildx).
-IMAGE = "docker-image://"
-
-#: Values for ARG; labels; the stage to stop at; of RUN without --network; refused unless it is the node's own; do every
-#: step again, or those of some stages; images whose steps need not be done again; ask registries for images that are
-#: there; addresses by name for /etc/hosts; the size of /dev/shm; pairs of resource limits; "security.insecure".
-OPTIONS = frozenset(
-    (
-        "build_args", "labels", "target", "network", "platform", "no_cache", "no_cache_stages", "cache_from", "pull",
-        "hosts", "shm_bytes", "ulimits", "allow",
-    )
-)  # fmt: skip
-
-
-def is_remote(context: str) -> bool:
-    """Whether a build context is a URL instead of a folder."""
-    return context.startswith(("http://", "https://", "git://", "ssh://", "git@", "github.com/"))
-
-
-class Build:
-    """An image to build: a folder, and what its Dockerfile is given.
-
-    Args:
-        context: an absolute folder or a Git URL; empty: there is none, and COPY has nothing to take.
-        image: its name; empty: it gets none.
-        tags: further names.
-        always: build it even if a node has it.
-        dockerfile: its path, absolute or within the Git context; empty: ``Dockerfile`` in the folder.
-        inline: its text, where it is no file.
-        secrets: what RUN --mount=type=secret mounts, by id.
-        agents: agent sockets or key files for RUN --mount=type=ssh, by id; empty: SSH_AUTH_SOCK.
-        named: what FROM and ``from=`` mean by these names: folders, and images as ``docker-image://NAME``.
-        options: what is told to the node as it is: see `OPTIONS`.
-    """
-
-    def __init__(
-        self,
-        context: str,
-        *,
-        image: str = "",
-        tags: Sequence[str] = (),
-        always: bool = False,
-        dockerfile: str = "",
-        inline: str = "",
-        secrets: Mapping[str, bytes] | None = None,
-        agents: Mapping[str, str] | None = None,
-        named: Mapping[str, str] | None = None,
-        **options: object,
-    ) -> None:
-        assert options.keys() <= OPTIONS, "only what nodes know"
-        self.context = context
-        self.image = image
-        self.tags = tags
-        self.always = always
-        self.dockerfile = dockerfile
-        self.inline = inline
-        self.secrets = secrets or {}
-        self.agents = agents or {}
-        self.named = named or {}
-        self.options = {name: value for name, value in options.items() if value}
-
-    @property
-    def dockerfile_path(self) -> str:
-        """Where the Dockerfile is, or would be if it were no text."""
-        return self.dockerfile or os.path.join(self.context, "Dockerfile")
-
-    @property
-    def folders(self) -> dict[str, str]:
-        """The further folders, by name."""
-        return {name: value for name, value in self.named.items() if not value.startswith(IMAGE)}
-
-    def wish(self, *, progress: bool) -> dict[str, object]:
-        """What the node is told, but for the folders.
-
-        Raises:
-            CliError: the Dockerfile cannot be read.
-        """
-        wish: dict[str, object] = {
-            "names": [name for name in (self.image, *self.tags) if name],
-            "file": "" if self.inline else _short(self.dockerfile_path, self.context),
-            "dockerfile": self.inline or read_text(self.dockerfile_path, "name the Dockerfile with --file, or add one"),
-            "progress": progress,
-            **self.options,
-        }
-        images = {name: value[len(IMAGE) :] for name, value in self.named.items() if value.startswith(IMAGE)}
-        if images:
-            wish["images"] = images
-        if self.agents:
-            wish["ssh"] = list(self.agents)
-        if self.secrets:
-            from base64 import b64encode
-
-            wish["secrets"] = {name: b64encode(value).decode() for name, value in self.secrets.items()}
-        return wish
-
-
-def _short(path: str, folder: str) -> str:
-    return os.path.relpath(path, folder) if path.startswith(f"{folder}/") else path
-
-
-def read_text(path: str, advice: str) -> str:
-    """A Dockerfile's text.
+def encode_request(spec: Build, *, progress: bool) -> dict[str, object]:
+    """Returns the JSON request for the node, without the context listings.
 
     Raises:
-        CliError: it cannot be read, or is none.
+        CliError: the Dockerfile cannot be read.
     """
-    return check_text(read_bytes(path, DOCKERFILE_BYTES_MAX, advice), path)
+    request: dict[str, object] = {
+        "names": [name for name in (spec.image, *spec.tags) if name],
+        "file": "" if spec.inline else _relative_path(spec.dockerfile_path, spec.context),
+        "dockerfile": spec.inline
+        or read_dockerfile(spec.dockerfile_path, "create a Dockerfile, or select one with --file"),
+        "progress": progress,
+        **spec.options,
+    }
+    images = {name: value[len(IMAGE) :] for name, value in spec.named.items() if value.startswith(IMAGE)}
+    if images:
+        request["images"] = images
+    if spec.agents:
+        request["ssh"] = list(spec.agents)
+    if spec.secrets:
+        from base64 import b64encode
+
+        request["secrets"] = {name: b64encode(value).decode() for name, value in spec.secrets.items()}
+    return request
 
 
-def check_text(data: bytes, name: str) -> str:
-    """The text of bytes that shall be a Dockerfile.
+def _relative_path(path: str, directory: str) -> str:
+    return os.path.relpath(path, directory) if path.startswith(f"{directory}/") else path
+
+
+def read_dockerfile(path: str, advice: str) -> str:
+    """Reads a Dockerfile.
 
     Raises:
-        CliError: they are empty, or no UTF-8.
+        CliError: the file is unreadable, too large, empty or not UTF-8.
+    """
+    return decode_dockerfile(read_bytes(path, DOCKERFILE_BYTES_MAX, advice), path)
+
+
+def decode_dockerfile(data: bytes, name: str) -> str:
+    """Decodes a Dockerfile.
+
+    Raises:
+        CliError: the data is empty or not valid UTF-8.
     """
     if not data.strip():
-        raise CliError(f"cannot build with {name}", "it is empty", "write a Dockerfile that begins with FROM")
+        raise CliError(f"cannot build with {name}", "it is empty", "a Dockerfile needs at least a FROM instruction")
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise CliError(f"cannot build with {name}", str(error), "write the Dockerfile in UTF-8") from error
+        raise CliError(f"cannot build with {name}", str(error), "save the Dockerfile as UTF-8") from error
 
 
-def read_bytes(path: str, most: int, advice: str) -> bytes:
-    """A whole file of at most so many bytes.
+def read_bytes(path: str, limit: int, advice: str) -> bytes:
+    """Reads a file of at most ``limit`` bytes.
 
     Raises:
-        CliError: it cannot be read, or is larger.
+        CliError: the file is unreadable or too large.
     """
     try:
         with open(path, "rb") as stream:
-            data = stream.read(most + 1)
+            data = stream.read(limit + 1)
     except OSError as error:
         raise CliError(f"cannot read {path}", error.strerror or str(error), advice) from error
-    if len(data) > most:
-        raise CliError(f"cannot use {path}", f"it is larger than {most} bytes", "name a smaller file")
+    if len(data) > limit:
+        raise CliError(f"cannot use {path}", f"it is larger than {limit} bytes", "use a smaller file")
     return data

@@ -1,4 +1,4 @@
-"""The client's ssh agents for a build's steps: keys never leave the client."""
+"""Forwards SSH agents to build steps. Private keys never leave the client."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _NUMBER_BYTES = 4
 
 
 def read_agents(values: Sequence[str]) -> dict[str, str]:
-    """The agent sockets and key files of ``--ssh``, by id: ``default``, ``ID`` or ``ID=PATH``.
+    """Parses ``--ssh`` values (``default``, ``ID`` or ``ID=PATH``) into socket or key paths by ID.
 
     Raises:
-        UsageError: there is no agent.
+        UsageError: a value does not lead to an agent or a private key.
     """
     found = {}
     for text in values:
@@ -37,8 +37,8 @@ def read_agents(values: Sequence[str]) -> dict[str, str]:
         try:
             is_socket = stat.S_ISSOCK(os.stat(path).st_mode)
         except OSError as error:
-            raise UsageError(f"--ssh {text}", f"{path}: {error.strerror}", "name the socket of an agent") from error
-        if not is_socket and b"PRIVATE KEY" not in read_bytes(path, _READ_BYTES, "name a private key"):
+            raise UsageError(f"--ssh {text}", f"{path}: {error.strerror}", "specify an agent socket") from error
+        if not is_socket and b"PRIVATE KEY" not in read_bytes(path, _READ_BYTES, "specify a private key"):
             raise UsageError(
                 f"--ssh {text}", f"{path} is neither an agent's socket nor a private key", "check the path"
             )
@@ -46,22 +46,22 @@ def read_agents(values: Sequence[str]) -> dict[str, str]:
     return found
 
 
-class Agents:
-    """Connects what steps ask with the user's agents.
+class SshAgentProxy:
+    """A proxy between build steps and the user's SSH agents.
 
     Args:
-        session: with the node.
-        sockets: of the agents, by id.
+        session: the connection to the node.
+        sockets: agent socket paths by ID.
     """
 
     def __init__(self, session: BuildSession, sockets: Mapping[str, str]) -> None:
         self._session = session
         self._sockets = sockets
         self._open: dict[bytes, socket] = {}
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
 
     def received(self, kind: bytes, content: bytes) -> None:
-        """Takes a frame of the node about a connection."""
+        """Handles a frame from the node that opens, writes to or closes an agent connection."""
         number, rest = content[:_NUMBER_BYTES], content[_NUMBER_BYTES:]
         if kind == protocol.AGENT_OPEN:
             self._connect(number, self._sockets.get(rest.decode(), ""))
@@ -71,7 +71,7 @@ class Agents:
                     connection.sendall(rest)
                 else:
                     connection.shutdown(SHUT_RDWR)
-            except OSError:  # the agent has gone: its thread says so
+            except OSError:  # the agent exited; the reader thread reports it
                 return
 
     def _connect(self, number: bytes, path: str) -> None:
@@ -83,21 +83,21 @@ class Agents:
             self._send(protocol.AGENT_CLOSE, number)
             return
         self._open[number] = connection
-        threading.Thread(target=self._pass_on, args=(number, connection), daemon=True).start()
+        threading.Thread(target=self._forward, args=(number, connection), daemon=True).start()
 
-    def _pass_on(self, number: bytes, connection: socket) -> None:
+    def _forward(self, number: bytes, connection: socket) -> None:
         try:
             while data := connection.recv(_READ_BYTES):
                 self._send(protocol.AGENT_DATA, number + data)
         except OSError:
-            pass  # as if it had ended
+            pass  # treated as end of file
         self._open.pop(number, None)
         connection.close()
         self._send(protocol.AGENT_CLOSE, number)
 
     def _send(self, kind: bytes, content: bytes) -> None:
-        with self._sending:
+        with self._send_lock:
             try:
                 self._session.send(kind, content)
             except SessionBroken:
-                return  # the build is over
+                return  # the build has finished

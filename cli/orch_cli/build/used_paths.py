@@ -1,6 +1,6 @@
 """Finds the part of a named build context that a Dockerfile copies, so that the rest is not sent to the node.
 
-BuildKit also transfers only the paths that a build uses. This is what makes a large folder usable as a context.
+BuildKit also transfers only the paths that a build uses. This is what makes a large directory usable as a context.
 The node parses the Dockerfile; the scan here understands plain COPY lines only, and otherwise selects everything.
 """
 
@@ -37,17 +37,17 @@ def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
 
 
 class UsedPaths:
-    """The paths that patterns match, everything below them, and the folders and symbolic links that lead to them.
+    """The paths that patterns match, everything below them, and the directories and symbolic links that lead to them.
 
     Links resolve as they do on the node: with the context as the root.
 
     Args:
-        folder: the context.
+        directory: the context.
         patterns: sources of COPY, relative to the context.
     """
 
-    def __init__(self, folder: str, patterns: list[str]) -> None:
-        self._folder = folder
+    def __init__(self, directory: str, patterns: list[str]) -> None:
+        self._directory = directory
         self._traversed: set[str] = set()
         self._matched: set[str] = set()
         for pattern in patterns:
@@ -66,12 +66,12 @@ class UsedPaths:
         if "*" not in pattern and "?" not in pattern:
             return [pattern]
         try:
-            return list(filter(component_regex(pattern).match, os.listdir(f"{self._folder}/{path}")))
+            return list(filter(component_regex(pattern).match, os.listdir(f"{self._directory}/{path}")))
         except (OSError, ValueError):
-            return []  # the listing reports an unreadable folder, and the node an invalid pattern
+            return []  # the listing reports an unreadable directory, and the node an invalid pattern
 
     def _resolve(self, path: str, name: str) -> str:
-        """Returns the path that an entry of a folder leads to, and records each step."""
+        """Returns the path that an entry of a directory leads to, and records each step."""
         pending, links = [name], 0
         while pending and links <= _LINKS_MAX:
             name = pending.pop()
@@ -80,8 +80,8 @@ class UsedPaths:
             elif name not in ("", "."):
                 path = os.path.join(path, name)
                 self._traversed.add(path)
-                if os.path.islink(f"{self._folder}/{path}"):
-                    target = os.readlink(f"{self._folder}/{path}")
+                if os.path.islink(f"{self._directory}/{path}"):
+                    target = os.readlink(f"{self._directory}/{path}")
                     path = "" if target.startswith("/") else os.path.dirname(path)
                     pending += reversed(target.split("/"))
                     links += 1

@@ -1,1 +1,1 @@
-"""The commands: one module per noun, each with its ``VERBS``."""
+"""Command implementations. `orch_cli.command_table` maps command names to the handlers in these modules."""

@@ -1,4 +1,4 @@
-"""``orch context``: the clusters that can be used from this machine."""
+"""``orch context``: manages saved connections to clusters."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ import argparse
 import json
 import os
 import sys
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from orch_cli.connection import default_host
 from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.verbs import Verb
 from orch_model.support.state_files import write_file
 
 CONTEXTS: Final = Listing(
@@ -33,7 +32,7 @@ _MAX_FILE_BYTES: Final = 256 * 1024
 
 
 def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
-    """A context in a list; one that cannot be used says why."""
+    """Returns the table row of a context, with an error if the context is unusable."""
     row = {field: "" for field, _ in (*CONTEXTS.columns, *CONTEXTS.extra)}
     row.update({"Id": name, "Name": f"{name} *" if name == current else name, "Current": str(name == current).lower()})
     if name == DEFAULT:
@@ -73,9 +72,6 @@ def _run_ls(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-# ---- making --------------------------------------------------------------------------------------
-
-
 def _configure_create(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME")
     parser.add_argument(
@@ -84,11 +80,11 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         default=[],
         required=True,
         metavar="HOST[:PORT]",
-        help="a manager; repeat for more",
+        help="manager address (repeatable)",
     )
-    parser.add_argument("--cert", required=True, metavar="FILE", help="the user's certificate, PEM")
-    parser.add_argument("--key", required=True, metavar="FILE", help="its private key, PEM")
-    parser.add_argument("--ca", required=True, metavar="FILE", help="the cluster's root certificate, PEM")
+    parser.add_argument("--cert", required=True, metavar="FILE", help="user certificate (PEM)")
+    parser.add_argument("--key", required=True, metavar="FILE", help="private key (PEM)")
+    parser.add_argument("--ca", required=True, metavar="FILE", help="root certificate of the cluster (PEM)")
     parser.add_argument("--description", default="", metavar="TEXT")
 
 
@@ -103,11 +99,11 @@ def _run_create(arguments: argparse.Namespace) -> int:
         roots=_read(arguments.ca),
         description=arguments.description,
     )
-    return _keep(context, replace=False)
+    return _save(context, replace=False)
 
 
-def _keep(context: Context, *, replace: bool) -> int:
-    identity = _identity(context)  # refuses what does not belong together
+def _save(context: Context, *, replace: bool) -> int:
+    identity = _identity(context)  # checks that the key, certificate and roots match
     ContextStore().save(context, replace=replace)
     print(context.name)
     from orch_cli.queries import note
@@ -127,16 +123,15 @@ def _read(path: str) -> str:
 
 
 def _configure_import(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="the name that it gets here")
-    parser.add_argument("file", metavar="FILE", help="what was exported, or made by orch cluster user add; - is stdin")
-    parser.add_argument("--replace", action="store_true", help="in the place of a context of this name")
+    parser.add_argument("name", metavar="NAME", help="name of the new context")
+    parser.add_argument(
+        "file", metavar="FILE", help="file from orch context export or orch cluster user add; - for stdin"
+    )
+    parser.add_argument("--replace", action="store_true", help="overwrite an existing context")
 
 
 def _run_import(arguments: argparse.Namespace) -> int:
-    return _keep(from_json(_read(arguments.file), arguments.file, arguments.name), replace=arguments.replace)
-
-
-# ---- using ---------------------------------------------------------------------------------------
+    return _save(from_json(_read(arguments.file), arguments.file, arguments.name), replace=arguments.replace)
 
 
 def _configure_name(parser: argparse.ArgumentParser) -> None:
@@ -151,7 +146,7 @@ def _run_use(arguments: argparse.Namespace) -> int:
     print(arguments.name)
     for variable in (HOST_VARIABLE, CONTEXT_VARIABLE):
         if os.environ.get(variable):
-            note(f"{variable} is set and goes before it: unset {variable}")
+            note(f"{variable} overrides the current context; run: unset {variable}")
     return EXIT_OK
 
 
@@ -172,7 +167,7 @@ def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", metavar="NAME", nargs="*", help="by default the one in use")
+    parser.add_argument("names", metavar="NAME", nargs="*", help="contexts to show (default: the current context)")
 
 
 def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -204,7 +199,9 @@ def _run_inspect(arguments: argparse.Namespace) -> int:
 
 def _configure_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME")
-    parser.add_argument("file", metavar="FILE", nargs="?", default="", help="by default NAME.orch-context; - is stdout")
+    parser.add_argument(
+        "file", metavar="FILE", nargs="?", default="", help="output file, or - for stdout (default: NAME.orch-context)"
+    )
 
 
 def _run_export(arguments: argparse.Namespace) -> int:
@@ -214,7 +211,7 @@ def _run_export(arguments: argparse.Namespace) -> int:
 
 
 def write_context(context: Context, path: str) -> None:
-    """Writes a context to a file of its own, or to standard output for ``-``.
+    """Writes a context to a new file, or to standard output for ``-``.
 
     Raises:
         UsageError: standard output is a terminal, or the file exists.
@@ -223,22 +220,22 @@ def write_context(context: Context, path: str) -> None:
 
     if path == "-":
         if sys.stdout.isatty():
-            raise UsageError("the context would be shown on the terminal", "a private key is in it", "name a file")
+            raise UsageError(
+                "refusing to print the context to a terminal", "it contains a private key", "specify a file"
+            )
         sys.stdout.write(context.to_json())
         return
     if os.path.exists(path):
-        raise UsageError(f"cannot write {path}", "it exists", "remove it, or name another file")
+        raise UsageError(f"cannot write {path}", "it already exists", "remove it, or choose another file")
     write_file(Path(path), context.to_json().encode())
     print(path)
-    note("whoever has this file is this user: a private key is in it (mode 0600)")
+    note("this file contains a private key (mode 0600); anyone who has it can act as this user")
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "create": Verb(_configure_create, _run_create),
-    "ls": Verb(_configure_ls, _run_ls),
-    "use": Verb(_configure_name, _run_use),
-    "rm": Verb(_configure_names, _run_rm),
-    "inspect": Verb(_configure_inspect, _run_inspect),
-    "export": Verb(_configure_export, _run_export),
-    "import": Verb(_configure_import, _run_import),
-}
+CREATE: Final = CommandHandler(_configure_create, _run_create)
+LS: Final = CommandHandler(_configure_ls, _run_ls)
+USE: Final = CommandHandler(_configure_name, _run_use)
+RM: Final = CommandHandler(_configure_names, _run_rm)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+EXPORT: Final = CommandHandler(_configure_export, _run_export)
+IMPORT: Final = CommandHandler(_configure_import, _run_import)

@@ -1,4 +1,4 @@
-"""``orch doctor network``: the nodes examine the network between them, and people read what is wrong."""
+"""``orch doctor network``: tests the network between nodes and reports problems."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import argparse
 import json
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 if TYPE_CHECKING:
     from orch_cli.doctor.diagnosis import Examination, Finding
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 async def _run(arguments: argparse.Namespace) -> int:
@@ -33,13 +33,13 @@ async def _run(arguments: argparse.Namespace) -> int:
         clashes = await _subnet_clashes(stub)
     findings = [*clashes, *diagnose(examination)]
     problems = [finding for finding in findings if not finding.note]
-    ways = sum(len(result.probes) for result in examination.probed.values())
+    paths = sum(len(result.probes) for result in examination.probed.values())
     if arguments.format == "json":
         names = sorted((node.hostname for node in examination.nodes), key=natural_key)
-        report = {"ok": not problems, "nodes": names, "ways": ways, "findings": [asdict(each) for each in findings]}
+        report = {"ok": not problems, "nodes": names, "ways": paths, "findings": [asdict(each) for each in findings]}
         print(json.dumps(report, indent=4, ensure_ascii=False))
     else:
-        _print_text(findings, len(examination.nodes), ways)
+        _print_text(findings, len(examination.nodes), paths)
     return EXIT_ERROR if problems else EXIT_OK
 
 
@@ -53,21 +53,21 @@ async def _subnet_clashes(stub: ControlAsyncStub) -> list[Finding]:
     return subnet_clashes(networks, [each for each in await fetch(stub, OBJECT_KIND_NODE) if isinstance(each, Node)])
 
 
-def _print_text(findings: Sequence[Finding], nodes: int, ways: int) -> None:
+def _print_text(findings: Sequence[Finding], nodes: int, paths: int) -> None:
     for finding in findings:
         names = ", ".join(finding.nodes)
         text = format_error(f"{names}: {finding.what}", finding.why, finding.advice)
         print(text.replace("orch: ", "note: " if finding.note else "problem: ", 1))
     problems = sum(not finding.note for finding in findings)
-    verdict = {0: "all is well", 1: "1 problem"}.get(problems, f"{problems} problems")
-    print(f"{nodes} node{'s' * (nodes != 1)} examined, {ways} ways between them tried: {verdict}")
+    verdict = {0: "no problems found", 1: "1 problem"}.get(problems, f"{problems} problems")
+    print(f"{nodes} node{'s' * (nodes != 1)} examined, {paths} paths tested: {verdict}")
 
 
 async def examine(stub: ControlAsyncStub) -> Examination:
-    """Has all nodes that answer examine themselves and each other; takes some seconds at most.
+    """Runs local checks and peer probes on all reachable nodes. This takes a few seconds.
 
     Raises:
-        CliError: no node answers.
+        CliError: no node responds.
     """
     from orch_cli.doctor.diagnosis import Examination
     from orch_cli.queries import fetch
@@ -96,28 +96,30 @@ async def examine(stub: ControlAsyncStub) -> Examination:
     opened = await _step(stub, identifier, node_pb2.EXAMINATION_STEP_OPEN, nodes, found.data_path_port)
     try:
         for node in nodes:
-            answer = opened.get(node.node_id)
-            if answer is None or answer.error.code == "UNAVAILABLE":
+            response = opened.get(node.node_id)
+            if response is None or response.error.code == "UNAVAILABLE":
                 node.answers = False
-            elif answer.HasField("error"):
-                found.refused[node.node_id] = " ".join(answer.error.message.split())
+            elif response.HasField("error"):
+                found.refused[node.node_id] = " ".join(response.error.message.split())
             else:
-                found.opened[node.node_id] = answer.network_examine
+                found.opened[node.node_id] = response.network_examine
         if not found.opened and not found.refused:
-            advice = f"`orch node ls` shows the nodes; they reach managers at port {defaults.MANAGER_PORT}/tcp"
-            raise CliError("cannot examine the network", "no node answers the manager", advice)
+            advice = f"check `orch node ls`; nodes must reach the managers on port {defaults.MANAGER_PORT}/tcp"
+            raise CliError("cannot examine the network", "no node responds to the manager", advice)
         probed = await _step(stub, identifier, node_pb2.EXAMINATION_STEP_PROBE, nodes)
         found.probed = {
-            node_id: answer.network_examine for node_id, answer in probed.items() if answer.HasField("network_examine")
+            node_id: response.network_examine
+            for node_id, response in probed.items()
+            if response.HasField("network_examine")
         }
     finally:
-        began = time.monotonic()
+        started = time.monotonic()
         closed = await _step(stub, identifier, node_pb2.EXAMINATION_STEP_CLOSE, ())
-        found.clocks_took_ms = round((time.monotonic() - began) * 1000)
+        found.clocks_took_ms = round((time.monotonic() - started) * 1000)
     found.clocks = {
-        node_id: answer.network_examine.clock_unix_ms
-        for node_id, answer in closed.items()
-        if answer.HasField("network_examine")
+        node_id: response.network_examine.clock_unix_ms
+        for node_id, response in closed.items()
+        if response.HasField("network_examine")
     }
     return found
 
@@ -129,7 +131,7 @@ async def _step(
     nodes: Sequence[ExaminedNode],
     data_path_port: int = 0,
 ) -> dict[str, NodeCallResult]:
-    """Has every node that is ready do a step; what each answered, by node id."""
+    """Runs one step on every ready node and returns the results by node ID."""
     from orch_cli.connection import calling
     from orch_proto import defaults
     from orch_proto.control_pb2 import CallNodesRequest
@@ -140,7 +142,7 @@ async def _step(
         answers = await stub.CallNodes(
             CallNodesRequest(call=NodeCall(network_examine=call)), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000 + 5
         )
-    return {answer.node_id: answer.result for answer in answers.answers}
+    return {response.node_id: response.result for response in answers.answers}
 
 
-VERBS: Final[Mapping[str, Verb]] = {"network": Verb(_configure, _run)}
+NETWORK: Final = CommandHandler(_configure, _run)

@@ -8,9 +8,10 @@ import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
 from orch_compose.syntax.units import parse_duration_ms
 
@@ -21,25 +22,28 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
-def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of ``logs``."""
-    parser.add_argument("targets", metavar="SERVICE|TASK", nargs="*", help="names, ids or beginnings of ids")
-    parser.add_argument("--stack", default="", metavar="NAME", help="all services of a stack")
-    parser.add_argument("-f", "--follow", action="store_true", help="go on with new lines")
-    parser.add_argument("-n", "--tail", default="all", metavar="LINES", help="only so many last lines; all")
-    parser.add_argument("--since", default="", metavar="TIME", help="only lines since: 2026-01-31T12:00:00Z, or 10m")
-    parser.add_argument("--until", default="", metavar="TIME", help="only lines before")
-    parser.add_argument("-t", "--timestamps", action="store_true", help="show when each line was written")
-    parser.add_argument("--raw", action="store_true", help="exactly the bytes that were written, without a prefix")
-    parser.add_argument("--no-task-ids", action="store_true", help="leave the task's id out of the prefix")
-    parser.add_argument("--no-trunc", action="store_true", help="show ids in full")
+def _configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("targets", metavar="SERVICE|TASK", nargs="*", help="names, IDs or ID prefixes")
+    parser.add_argument("--stack", default="", metavar="NAME", help="show all services of a stack")
+    parser.add_argument("-f", "--follow", action="store_true", help="follow the log output")
+    parser.add_argument(
+        "-n", "--tail", default="all", metavar="LINES", help="number of lines to show from the end (default: all)"
+    )
+    parser.add_argument(
+        "--since", default="", metavar="TIME", help="show lines since this time (2026-01-31T12:00:00Z or 10m)"
+    )
+    parser.add_argument("--until", default="", metavar="TIME", help="show lines before this time")
+    parser.add_argument("-t", "--timestamps", action="store_true", help="show timestamps")
+    parser.add_argument("--raw", action="store_true", help="print the exact bytes, without a prefix")
+    parser.add_argument("--no-task-ids", action="store_true", help="omit task IDs from the prefix")
+    parser.add_argument("--no-trunc", action="store_true", help="show IDs in full")
 
 
 def parse_time_ms(text: str, now_ms: int) -> int:
-    """A time as Unix milliseconds: RFC 3339, Unix seconds, or a duration before now; 0 for an empty text.
+    """Parses RFC 3339, Unix seconds or a duration before now into Unix milliseconds. An empty string gives 0.
 
     Raises:
-        UsageError: for anything else.
+        UsageError: the text is in none of these formats.
     """
     if not text:
         return 0
@@ -51,34 +55,32 @@ def parse_time_ms(text: str, now_ms: int) -> int:
         try:
             parsed = datetime.fromisoformat(text)
         except ValueError as error:
-            raise UsageError(
-                f"cannot read the time {text!r}", str(error), "write 2026-01-31T12:00:00Z, or 10m"
-            ) from error
+            raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
         return int((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000)
     try:
         return now_ms - parse_duration_ms(text)
     except ValueError as error:
-        raise UsageError(f"cannot read the time {text!r}", str(error), "write 2026-01-31T12:00:00Z, or 10m") from error
+        raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
 
 
 def parse_tail(text: str) -> int:
-    """``--tail``: a count, or -1 for all.
+    """Parses ``--tail`` into a line count, or -1 for ``all``.
 
     Raises:
-        UsageError: for anything else.
+        UsageError: the value is invalid.
     """
     if text == "all":
         return -1
     if text.isascii() and text.isdigit():
         return int(text)
-    raise UsageError(f"cannot read --tail {text!r}", "it is a number of lines, or all", "write --tail 20")
+    raise UsageError(f"invalid --tail {text!r}", "expected a number of lines or all", "use --tail 20")
 
 
-async def run(arguments: argparse.Namespace) -> int:
-    """Prints the lines as they come."""
+async def _run(arguments: argparse.Namespace) -> int:
+    """Prints log lines as they arrive."""
     if bool(arguments.targets) == bool(arguments.stack):
         raise UsageError(
-            "cannot tell whose output to show", "a service or task, or --stack, is needed", "write `orch logs NAME`"
+            "cannot show logs", "specify either services and tasks, or --stack", "for example: `orch logs NAME`"
         )
     now_ms = time.time_ns() // 1_000_000
     tail = parse_tail(arguments.tail)
@@ -99,8 +101,8 @@ async def run(arguments: argparse.Namespace) -> int:
     try:
         async with control(arguments.host) as stub:
             with calling("read the logs"):
-                async for answer in read_logs(stub, request):
-                    for line in answer.lines:
+                async for response in read_logs(stub, request):
+                    for line in response.lines:
                         (out if line.stream == "stdout" else err).write(line)
                     sys.stdout.flush()
                     sys.stderr.flush()
@@ -161,10 +163,13 @@ def _prefix(line: LogLine, arguments: argparse.Namespace, *, colour: bool) -> st
     name = f"{line.service_name}.{line.slot or line.node_id}"
     task = "" if arguments.no_task_ids else f".{line.task_id if arguments.no_trunc else line.task_id[:12]}"
     text = escape_line(f"{name}{task}@{line.node_hostname or line.node_id}")
-    # The same task has the same colour as long as the command runs.
+    # Derived from the name, so that a task keeps its colour.
     return f"\x1b[{_COLOURS[sum(name.encode()) % len(_COLOURS)]}m{text}\x1b[0m" if colour else text
 
 
 def format_time_ns(unix_ns: int) -> str:
-    """RFC 3339 with nanoseconds, in UTC."""
+    """Formats a time as RFC 3339 in UTC, with nanoseconds."""
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(unix_ns // 1_000_000_000))}.{unix_ns % 1_000_000_000:09d}Z"
+
+
+LOGS: Final = CommandHandler(_configure, _run)

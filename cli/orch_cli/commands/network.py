@@ -1,14 +1,13 @@
-"""``orch network``: networks of services."""
+"""``orch network``: manages networks."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-from orch_cli.verbs import Verb
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
 from orch_model.support.text import is_decimal
 
@@ -45,7 +44,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK
 
     filters = parse_filters(arguments.filter, (*NETWORK_FILTERS, "scope"))
-    # The driver says it, so managers know no such filter; "swarm" is docker's word.
+    # The scope follows from the driver, so the client applies this filter. Docker calls the cluster scope "swarm".
     scopes = {value.replace("swarm", "cluster") for each in filters if each.key == "scope" for value in each.values}
     filters = [each for each in filters if each.key != "scope"]
     async with control(arguments.host) as stub:
@@ -79,29 +78,33 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         "--driver",
         default="overlay",
         choices=("overlay", "bridge", "macvlan", "ipvlan"),
-        help="overlay spans the nodes, bridge ends at each; tasks of the others stand on an interface of the node",
+        help="overlay spans nodes, bridge is local to each node, macvlan and ipvlan attach to a host interface",
     )
-    parser.add_argument("--ipv6", action="store_true", help="with IPv6 (an IPv6 subnet means it too)")
-    parser.add_argument("--ipv4=false", dest="disable_ipv4", action="store_true", help="with IPv6 alone")
+    parser.add_argument("--ipv6", action="store_true", help="enable IPv6 (implied by an IPv6 subnet)")
+    parser.add_argument("--ipv4=false", dest="disable_ipv4", action="store_true", help="use IPv6 only")
     parser.add_argument(
         "--subnet",
         action="append",
         default=[],
         metavar="CIDR",
-        help="such as 10.5.0.0/24, one of IPv6 beside it; else the next free one",
+        help="subnet such as 10.5.0.0/24, one per IP version (default: the next free subnet)",
     )
     parser.add_argument(
-        "--gateway", action="append", default=[], metavar="ADDRESS", help="a subnet's first address unless named"
+        "--gateway",
+        action="append",
+        default=[],
+        metavar="ADDRESS",
+        help="gateway address (default: the first address of the subnet)",
     )
     parser.add_argument(
-        "--ip-range", action="append", default=[], metavar="CIDR", help="addresses are given out from this part alone"
+        "--ip-range", action="append", default=[], metavar="CIDR", help="allocate addresses only from this range"
     )
     parser.add_argument(
-        "--aux-address", action="append", default=[], metavar="NAME=ADDRESS", help="an address that is not given out"
+        "--aux-address", action="append", default=[], metavar="NAME=ADDRESS", help="exclude an address from allocation"
     )
-    parser.add_argument("--internal", action="store_true", help="no way out of the network")
-    parser.add_argument("--attachable", action="store_true", help="as docker's; kept with the network")
-    parser.add_argument("--label", action="append", default=[], metavar="NAME=VALUE", help="a label of the network")
+    parser.add_argument("--internal", action="store_true", help="block traffic to external networks")
+    parser.add_argument("--attachable", action="store_true", help="stored for compatibility with Docker")
+    parser.add_argument("--label", action="append", default=[], metavar="NAME=VALUE", help="set a label (repeatable)")
     parser.add_argument(
         "-o",
         "--opt",
@@ -119,14 +122,18 @@ def _take_mtu(options: dict[str, str]) -> int:
     found = [value for name in ("mtu", MTU_OPTION) if (value := options.pop(name, None)) is not None]
     if not found:
         return 0
-    least, most = defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX
-    if not is_decimal(found[0]) or not least <= int(found[0]) <= most:
-        raise UsageError(f"{found[0]!r} is no MTU", f"it has {least} to {most} bytes", "write --opt mtu=1400")
+    minimum, maximum = defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX
+    if not is_decimal(found[0]) or not minimum <= int(found[0]) <= maximum:
+        raise UsageError(
+            f"{found[0]!r} is not a valid MTU",
+            f"it must be between {minimum} and {maximum} bytes",
+            "use --opt mtu=1400",
+        )
     return int(found[0])
 
 
 def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
-    """What was said of each subnet; gateways, ranges and auxiliary addresses go to the one that they lie in."""
+    """Returns a pool for each ``--subnet``, with the gateway, range and auxiliary addresses that lie in it."""
     from orch_cli.queries import parse_pairs
     from orch_proto.types_pb2 import IpamPool
 
@@ -137,7 +144,7 @@ def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
         for subnet, pool in pools.items():
             if part.version == subnet.version and subnet.supernet_of(part):  # type: ignore[arg-type]  # of one version
                 return pool
-        raise UsageError(f"{option} {text} is in no subnet", "it belongs to one", "name the subnet with --subnet")
+        raise UsageError(f"invalid {option} {text}", "it is not in any subnet", "specify the subnet with --subnet")
 
     for text in arguments.gateway:
         pool_of("--gateway", text).gateway = text
@@ -154,12 +161,14 @@ def _network(option: str, text: str) -> IPv4Network | IPv6Network:
     try:
         return ipaddress.ip_network(text)
     except ValueError as error:
-        raise UsageError(f"{option} {text!r} is no network or address", str(error), "write 10.5.0.0/24") from error
+        raise UsageError(
+            f"{option} {text!r} is not a valid network or address", str(error), "use 10.5.0.0/24"
+        ) from error
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, content, parse_pairs
+    from orch_cli.queries import CALL_TIMEOUT_S, parse_pairs, unwrap
     from orch_proto.control_pb2 import CreateRequest, Spec
     from orch_proto.objects_pb2 import Network
     from orch_proto.specs_pb2 import NetworkSpec
@@ -181,16 +190,16 @@ async def _run_create(arguments: argparse.Namespace) -> int:
         ipam=Ipam(driver="default", pools=pools) if pools else None,
     )
     async with control(arguments.host) as stub:
-        with calling(f"make the network {arguments.name}"):
-            answer = await stub.Create(CreateRequest(spec=Spec(network=spec)), timeout=CALL_TIMEOUT_S)
-    made = content(answer.object)
-    assert isinstance(made, Network)
-    print(made.id)
+        with calling(f"create the network {arguments.name}"):
+            response = await stub.Create(CreateRequest(spec=Spec(network=spec)), timeout=CALL_TIMEOUT_S)
+    created = unwrap(response.object)
+    assert isinstance(created, Network)
+    print(created.id)
     return EXIT_OK
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, id or beginning of an id")
+    parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, ID or ID prefix")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -203,8 +212,8 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, id or beginning of an id")
-    parser.add_argument("--pretty", action="store_true", help="indented text instead of JSON")
+    parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, ID or ID prefix")
+    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -218,13 +227,13 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     found: list[Network] = []
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             _refuse_predefined("inspect", reference)
             network = await get(stub, OBJECT_KIND_NETWORK, reference)
             assert isinstance(network, Network)
             found.append(network)
 
-        status = await for_each(arguments.references, one)
+        status = await for_each(arguments.references, handle)
         services = [each for each in await fetch(stub, OBJECT_KIND_SERVICE) if isinstance(each, Service)]
         tasks = [each for each in await fetch(stub, OBJECT_KIND_TASK) if isinstance(each, Task)]
         nodes = {node_id: node.description.hostname for node_id, node in (await nodes_by_id(stub)).items()}
@@ -234,18 +243,18 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
 
 
 def _refuse_predefined(verb: str, reference: str) -> None:
-    """Raises OrchError for the names that stand for something on every node, and for no network of the cluster."""
+    """Raises `InvalidArgument` for a predefined network, which exists on every node but not in the store."""
     from orch_model.network.features import PREDEFINED
     from orch_rpc.errors import InvalidArgument
 
     if reference in PREDEFINED:
-        why = "every node has it by itself; it is not the cluster's, and has no settings"
-        raise InvalidArgument(f"cannot {verb} the network {reference}", why, "orch network ls shows the others")
+        why = "it is predefined on every node and has no settings"
+        raise InvalidArgument(
+            f"cannot {verb} the network {reference}", why, "orch network ls lists the cluster's networks"
+        )
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "ls": Verb(_configure_ls, _run_ls),
-    "create": Verb(_configure_create, _run_create),
-    "inspect": Verb(_configure_inspect, _run_inspect),
-    "rm": Verb(_configure_rm, _run_rm),
-}
+LS: Final = CommandHandler(_configure_ls, _run_ls)
+CREATE: Final = CommandHandler(_configure_create, _run_create)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -1,4 +1,4 @@
-"""``orch node``: the machines of the cluster."""
+"""``orch node``: lists, inspects and updates nodes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.verbs import Verb
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
@@ -55,7 +55,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, NODE_FILTERS)
     async with control(arguments.host) as stub:
         nodes = await fetch(stub, OBJECT_KIND_NODE, filters)
-        with calling("ask for the state of the cluster"):
+        with calling("read the cluster state"):
             info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
     rows = [node_row(node, info.node_id) for node in nodes if isinstance(node, Node)]
     listing = NODES
@@ -66,7 +66,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def node_row(node: Node, own_id: str) -> dict[str, str]:
-    """One row; the node that was asked has a star behind its id."""
+    """Returns the table row of a node. An asterisk marks the manager that served the request."""
     from orch_cli.output.units import format_memory
     from orch_model.generic_resources import values_by_kind
     from orch_model.nodes import node_problems, node_status
@@ -100,7 +100,7 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NODE", nargs="*", help="default: this node")
-    parser.add_argument("--no-resolve", action="store_true", help="show the ids of nodes, not their names")
+    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
     add_list_options(parser, no_trunc=True, filters=True)
 
 
@@ -115,10 +115,10 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
     identifiers: set[str] = set()
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             identifiers.add((await find_node(stub, reference)).id)
 
-        status = await for_each(arguments.references or ["self"], one)
+        status = await for_each(arguments.references or ["self"], handle)
         tasks = [task for task in await fetch(stub, OBJECT_KIND_TASK, filters) if isinstance(task, Task)]
         nodes = await nodes_by_id(stub)
     own = [task for task in tasks if task.node_id in identifiers]
@@ -129,7 +129,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 
 async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
-    """A node by reference; ``self`` is the one that was asked."""
+    """Looks up a node. The reference ``self`` means the manager that serves the request."""
     from orch_cli.connection import calling
     from orch_cli.queries import CALL_TIMEOUT_S, get
     from orch_proto.control_pb2 import ClusterInfoRequest
@@ -137,7 +137,7 @@ async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
     if reference == "self":
-        with calling("ask for this node's id"):
+        with calling("read this node's ID"):
             reference = (await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)).node_id
     node = await get(stub, OBJECT_KIND_NODE, reference)
     assert isinstance(node, Node)
@@ -145,8 +145,8 @@ async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NODE", nargs="+", help="self, name, id or beginning of an id")
-    parser.add_argument("--pretty", action="store_true", help="indented text instead of JSON")
+    parser.add_argument("references", metavar="NODE", nargs="+", help="name, ID, ID prefix or self")
+    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -157,10 +157,10 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     found: list[Node] = []
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             found.append(await find_node(stub, reference))
 
-        status = await for_each(arguments.references, one)
+        status = await for_each(arguments.references, handle)
     print_inspected(found, pretty=arguments.pretty)
     return status
 
@@ -173,7 +173,7 @@ _AVAILABILITY: Final = ("active", "pause", "drain")
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="NODE")
     parser.add_argument(
-        "--availability", choices=_AVAILABILITY, help="active, pause (nothing new) or drain (tasks move away)"
+        "--availability", choices=_AVAILABILITY, help="active, pause (no new tasks) or drain (move tasks away)"
     )
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
@@ -196,7 +196,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     if not (
         arguments.availability or labels or arguments.hostname or arguments.label_rm or has_policy_flags(arguments)
     ):
-        raise UsageError("nothing to change", "no flag is given", "see `orch node update --help`")
+        raise UsageError("nothing to change", "no options were given", "see `orch node update --help`")
     async with control(arguments.host) as stub:
         await _change(
             stub,
@@ -260,7 +260,7 @@ async def _change(
             with calling(f"update the node {reference}"):
                 response = await stub.Update(request, timeout=CALL_TIMEOUT_S)
         except OutOfDate:
-            # Its status changes by itself all the time; ours is still the newest wish.
+            # Status updates also change the version, so retry on a fresh copy.
             if attempt == 2:
                 raise
         else:
@@ -270,7 +270,7 @@ async def _change(
 
 
 def _configure_references(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NODE", nargs="+", help="self, name, id or beginning of an id")
+    parser.add_argument("references", metavar="NODE", nargs="+", help="name, ID, ID prefix or self")
 
 
 def _configure_drain(parser: argparse.ArgumentParser) -> None:
@@ -284,11 +284,11 @@ async def _set_availability(arguments: argparse.Namespace, word: str, *, force: 
 
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             await _change(stub, reference, _availability(word), {}, [], force=force)
             print(reference)
 
-        return await for_each(arguments.references, one)
+        return await for_each(arguments.references, handle)
 
 
 async def _run_drain(arguments: argparse.Namespace) -> int:
@@ -303,7 +303,7 @@ async def _run_activate(arguments: argparse.Namespace) -> int:
 
 
 def _configure_info(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
@@ -312,12 +312,10 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     return await print_node_info(arguments.host, as_json=arguments.format == "json")
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "ls": Verb(_configure_ls, _run_ls),
-    "ps": Verb(_configure_ps, _run_ps),
-    "inspect": Verb(_configure_inspect, _run_inspect),
-    "update": Verb(_configure_update, _run_update),
-    "drain": Verb(_configure_drain, _run_drain),
-    "activate": Verb(_configure_references, _run_activate),
-    "info": Verb(_configure_info, _run_info),
-}
+LS: Final = CommandHandler(_configure_ls, _run_ls)
+PS: Final = CommandHandler(_configure_ps, _run_ps)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+UPDATE: Final = CommandHandler(_configure_update, _run_update)
+DRAIN: Final = CommandHandler(_configure_drain, _run_drain)
+ACTIVATE: Final = CommandHandler(_configure_references, _run_activate)
+INFO: Final = CommandHandler(_configure_info, _run_info)

@@ -1,13 +1,12 @@
-"""``orch node promote|demote|rm``: which nodes are managers, and which are in the cluster at all."""
+"""``orch node promote|demote|rm``: changes node roles and cluster membership."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
@@ -17,7 +16,7 @@ _ATTEMPTS: Final = 5
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NODE", nargs="+", help="self, name, id or beginning of an id")
+    parser.add_argument("references", metavar="NODE", nargs="+", help="name, ID, ID prefix or self")
 
 
 async def _run_promote(arguments: argparse.Namespace) -> int:
@@ -36,22 +35,22 @@ async def _set_roles(arguments: argparse.Namespace, role: NodeRole.ValueType, wo
     from orch_cli.connection import control
     from orch_cli.queries import for_each, note
 
-    unwise: list[str] = []
+    last_warnings: list[str] = []
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             changed, warnings = await _set_role(stub, reference, role)
-            unwise[:] = warnings or unwise
-            print(f"Node {reference} becomes a {word}." if changed else f"Node {reference} is a {word} already.")
+            last_warnings[:] = warnings or last_warnings
+            print(f"Node {reference} will become a {word}." if changed else f"Node {reference} is already a {word}.")
 
-        status = await for_each(arguments.references, one)
-    for text in unwise:
+        status = await for_each(arguments.references, handle)
+    for text in last_warnings:
         note(f"warning: {text}")
     return status
 
 
 async def _set_role(stub: ControlAsyncStub, reference: str, role: NodeRole.ValueType) -> tuple[bool, list[str]]:
-    """Writes the wanted role; whether that changed something, and what is unwise about it."""
+    """Sets the desired role. Returns whether it changed, and the manager's warnings."""
     from orch_cli.commands.node import find_node
     from orch_cli.connection import calling
     from orch_cli.queries import CALL_TIMEOUT_S
@@ -69,20 +68,20 @@ async def _set_role(stub: ControlAsyncStub, reference: str, role: NodeRole.Value
         )
         try:
             with calling(f"change the role of node {reference}"):
-                answer = await stub.Update(request, timeout=CALL_TIMEOUT_S)
+                response = await stub.Update(request, timeout=CALL_TIMEOUT_S)
         except OutOfDate:
-            # Its status changes by itself all the time; ours is still the newest wish.
+            # Status updates also change the version, so retry on a fresh copy.
             if attempt == _ATTEMPTS - 1:
                 raise
         else:
-            return True, list(answer.warnings)
+            return True, list(response.warnings)
     return False, []
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     _configure(parser)
     parser.add_argument(
-        "-f", "--force", action="store_true", help="also a node that is not down, or a manager that cannot be demoted"
+        "-f", "--force", action="store_true", help="remove a node that is not down, or a manager that cannot be demoted"
     )
 
 
@@ -92,24 +91,22 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     from orch_proto.control_pb2 import RemoveRequest
     from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
-    unwise: list[str] = []
+    last_warnings: list[str] = []
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             request = RemoveRequest(kind=OBJECT_KIND_NODE, reference=reference, force=arguments.force)
             with calling(f"remove node {reference}"):
-                answer = await stub.Remove(request, timeout=CALL_TIMEOUT_S)
-            unwise[:] = list(answer.warnings) or unwise
+                response = await stub.Remove(request, timeout=CALL_TIMEOUT_S)
+            last_warnings[:] = list(response.warnings) or last_warnings
             print(reference)
 
-        status = await for_each(arguments.references, one)
-    for text in unwise:
+        status = await for_each(arguments.references, handle)
+    for text in last_warnings:
         note(f"warning: {text}")
     return status or EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "promote": Verb(_configure, _run_promote),
-    "demote": Verb(_configure, _run_demote),
-    "rm": Verb(_configure_rm, _run_rm),
-}
+PROMOTE: Final = CommandHandler(_configure, _run_promote)
+DEMOTE: Final = CommandHandler(_configure, _run_demote)
+RM: Final = CommandHandler(_configure_rm, _run_rm)

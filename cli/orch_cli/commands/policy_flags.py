@@ -22,7 +22,7 @@ def add_policy_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def has_policy_flags(arguments: argparse.Namespace) -> bool:
-    """Whether the command changes the policy."""
+    """Returns whether the command changes the policy."""
     return bool(arguments.allow or arguments.deny or arguments.policy_rm)
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_memory
-from orch_cli.verbs import Verb
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2 import ClusterInfoResponse
@@ -78,7 +78,7 @@ async def _run_set(arguments: argparse.Namespace) -> int:
     if arguments.tasks is None and arguments.memory is None:
         raise UsageError(what, "no limit was given", "add --tasks or --memory")
     try:
-        wanted = Quota(
+        requested = Quota(
             prefix=arguments.prefix,
             tasks=None if arguments.tasks in (None, _UNLIMITED) else int(arguments.tasks),
             memory_bytes=None if arguments.memory in (None, _UNLIMITED) else parse_size_bytes(arguments.memory),
@@ -87,8 +87,8 @@ async def _run_set(arguments: argparse.Namespace) -> int:
         raise UsageError(what, "a limit is not valid", f"use --tasks 20, --memory 8G, or {_UNLIMITED}") from error
 
     def edit(quotas: dict[str, Quota]) -> None:
-        quota = quotas.setdefault(wanted.prefix, Quota())
-        quota.MergeFrom(wanted)
+        quota = quotas.setdefault(requested.prefix, Quota())
+        quota.MergeFrom(requested)
         if arguments.tasks == _UNLIMITED:
             quota.ClearField("tasks")
         if arguments.memory == _UNLIMITED:
@@ -124,8 +124,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "set": Verb(_configure_set, _run_set),
-    "ls": Verb(add_list_options, _run_ls),
-    "rm": Verb(_configure_prefix, _run_rm),
-}
+SET: Final = CommandHandler(_configure_set, _run_set)
+LS: Final = CommandHandler(add_list_options, _run_ls)
+RM: Final = CommandHandler(_configure_prefix, _run_rm)

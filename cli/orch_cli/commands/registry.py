@@ -1,18 +1,17 @@
-"""``orch registry``, ``orch login``, ``orch logout``: logins for registries that the cluster keeps."""
+"""``orch registry``, ``orch login`` and ``orch logout``: registry credentials stored in the cluster."""
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping
 from typing import Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.verbs import Verb
 from orch_model.registries import DEFAULT_REGISTRY, login_name, stack_of
 
-LOGINS: Final = Listing(
+CREDENTIALS: Final = Listing(
     columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("UpdatedAt", "UPDATED")),
     quiet="Registry",
     extra=(("Name", "NAME"),),
@@ -22,49 +21,51 @@ _PASSWORD_BYTES: Final = 64 * 1024
 
 def _configure_registry(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("registry", metavar="REGISTRY", nargs="?", default=DEFAULT_REGISTRY, help="HOST or HOST:PORT")
-    parser.add_argument("--cluster", action="store_true", help="for all nodes that run images of it (required)")
+    parser.add_argument("--cluster", action="store_true", help="apply to the whole cluster (required)")
 
 
 def _configure_login(parser: argparse.ArgumentParser) -> None:
     _configure_registry(parser)
-    parser.add_argument("-u", "--username", default="", help="asked for where it is left out")
+    parser.add_argument("-u", "--username", default="", help="user name (prompted for if omitted)")
     parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input")
 
 
 def _registry(arguments: argparse.Namespace, verb: str) -> str:
-    """The registry's name.
+    """Returns the normalised registry name.
 
     Raises:
-        UsageError: it is none, or the login is not meant for the cluster.
+        UsageError: the name is invalid, or ``--cluster`` is missing.
     """
     name = str(arguments.registry).removeprefix("https://").removeprefix("http://").rstrip("/")
     if not name or "/" in name or any(character.isspace() for character in name):
-        raise UsageError(f"{arguments.registry!r} is no registry", "a host is expected", "write HOST or HOST:PORT")
+        raise UsageError(
+            f"{arguments.registry!r} is not a valid registry", "expected a host name", "use HOST or HOST:PORT"
+        )
     if not arguments.cluster:
         raise UsageError(
-            f"cannot log {verb.removeprefix('log')} on this machine alone",
-            "the logins of a single node are docker's and podman's, and orch reads them",
-            f"write orch {verb} --cluster {name}, or docker {verb} {name} on the node",
+            f"cannot log {verb.removeprefix('log')} without --cluster",
+            "for a single node, orch uses the credentials of Docker or Podman",
+            f"run orch {verb} --cluster {name}, or docker {verb} {name} on the node",
         )
     return DEFAULT_REGISTRY if name in ("index.docker.io", "registry-1.docker.io") else name
 
 
-def _ask_password(arguments: argparse.Namespace) -> tuple[str, str]:
-    """Name and password, which never stand in an argument list."""
+def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
+    """Returns the user name and password. The password is never an argument, which other users could see."""
     import getpass
 
     username = arguments.username
     if arguments.password_stdin:
         if not username:
-            raise UsageError("no name was given", "standard input has the password", "write -u NAME")
+            raise UsageError("no user name was given", "--password-stdin requires one", "use -u NAME")
         password = sys.stdin.buffer.read(_PASSWORD_BYTES).decode("utf-8", "surrogateescape").rstrip("\r\n")
     elif sys.stdin.isatty():
         username = username or input("Username: ")
         password = getpass.getpass("Password: ")
     else:
-        raise UsageError("no password was given", "standard input is no terminal", "write --password-stdin")
+        raise UsageError("no password was given", "standard input is not a terminal", "use --password-stdin")
     if not username or not password:
-        raise UsageError("cannot log in", "name or password is empty", "give both")
+        raise UsageError("cannot log in", "the user name or password is empty", "provide both")
     return username, password
 
 
@@ -79,20 +80,20 @@ async def _run_login(arguments: argparse.Namespace) -> int:
     from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
 
     registry = _registry(arguments, "login")
-    username, password = _ask_password(arguments)
+    username, password = _read_credentials(arguments)
     login = RegistryLogin(registry=registry, username=username, password=password)
     name = login_name(registry)
     secret = SecretSpec(annotations=Annotations(name=name), data=login.SerializeToString(), registry=registry)
-    doing = f"log in to {registry}"
+    action = f"log in to {registry}"
     async with control(arguments.host) as stub:
         check = RelayCall(registry_check=RegistryCheckCall(login=login))
-        await send_to_node(stub, check, iter(()), doing=doing)
+        await send_to_node(stub, check, iter(()), action=action)
         present = [
             item.id
             for item in await fetch(stub, OBJECT_KIND_SECRET)
             if isinstance(item, Secret) and item.spec.annotations.name == name
         ]
-        with calling(doing):
+        with calling(action):
             if present:
                 change = UpdateRequest(kind=OBJECT_KIND_SECRET, id=present[0], spec=Spec(secret=secret))
                 await stub.Update(change, timeout=CALL_TIMEOUT_S)
@@ -116,9 +117,11 @@ async def _run_logout(arguments: argparse.Namespace) -> int:
                 request = RemoveRequest(kind=OBJECT_KIND_SECRET, reference=login_name(registry))
                 await stub.Remove(request, timeout=CALL_TIMEOUT_S)
         except NotFound as error:
-            why = "the cluster has no login for it"
-            raise CliError(f"cannot log out of {registry}", why, "`orch registry ls` shows those it has") from error
-    print(f"Removed the cluster's login for {registry}")
+            why = "the cluster has no credentials for it"
+            raise CliError(
+                f"cannot log out of {registry}", why, "`orch registry ls` lists the stored credentials"
+            ) from error
+    print(f"Removed the cluster's credentials for {registry}")
     return EXIT_OK
 
 
@@ -145,12 +148,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         for secret in secrets
         if isinstance(secret, Secret) and secret.spec.registry
     ]
-    print_listing(LOGINS, sorted(rows, key=lambda row: (natural_key(row["Registry"]), row["Stack"])), arguments)
+    print_listing(CREDENTIALS, sorted(rows, key=lambda row: (natural_key(row["Registry"]), row["Stack"])), arguments)
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "login": Verb(_configure_login, _run_login),
-    "logout": Verb(_configure_registry, _run_logout),
-    "ls": Verb(_configure_ls, _run_ls),
-}
+LOGIN: Final = CommandHandler(_configure_login, _run_login)
+LOGOUT: Final = CommandHandler(_configure_registry, _run_logout)
+LS: Final = CommandHandler(_configure_ls, _run_ls)

@@ -5,13 +5,11 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.commands import logs
 from orch_cli.errors import EXIT_NOT_IN_TIME, EXIT_OK, EXIT_UNPLACEABLE, UsageError, format_error
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import add_list_options, print_listing
-from orch_cli.verbs import Verb
 from orch_proto import defaults
 
 if TYPE_CHECKING:
@@ -43,7 +41,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="SERVICE", nargs="+")
-    parser.add_argument("--no-resolve", action="store_true", help="show the ids of nodes, not their names")
+    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
     add_list_options(parser, no_trunc=True, filters=True)
 
 
@@ -60,12 +58,12 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
     tasks: list[Task] = []
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             service = await get(stub, OBJECT_KIND_SERVICE, reference)
             assert isinstance(service, Service)
             found.append(service)
 
-        status = await for_each(arguments.references, one)
+        status = await for_each(arguments.references, handle)
         identifiers = {service.id for service in found}
         if found:
             values = [*identifiers, *(service.spec.annotations.name for service in found)]
@@ -82,21 +80,21 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 def _configure_scale(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("scales", metavar="SERVICE=REPLICAS", nargs="+")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
     parser.add_argument("--timeout", default="", metavar="DURATION", help="how long to wait")
 
 
 def parse_scales(texts: list[str]) -> dict[str, int]:
-    """``SERVICE=REPLICAS`` arguments.
+    """Parses ``SERVICE=REPLICAS`` arguments.
 
     Raises:
-        UsageError: for another form, or a number that cannot be.
+        UsageError: an argument is malformed, or the count is too large.
     """
     result = {}
     for text in texts:
         name, equals, count = text.rpartition("=")
         if not equals or not name or not (count.isascii() and count.isdigit()):
-            raise UsageError(f"cannot read {text!r}", "the form is SERVICE=REPLICAS", "for example shop_web=5")
+            raise UsageError(f"invalid argument {text!r}", "expected SERVICE=REPLICAS", "for example shop_web=5")
         if int(count) > defaults.MAX_REPLICAS:
             raise UsageError(f"cannot scale {name} to {count}", f"at most {defaults.MAX_REPLICAS} tasks per service")
         result[name] = int(count)
@@ -118,15 +116,15 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
             scales=[ServiceScale(service=name, replicas=count) for name, count in scales.items()]
         )
         with calling(f"scale {', '.join(scales)}"):
-            answer = await stub.ScaleServices(request, timeout=CALL_TIMEOUT_S)
-        for service in answer.services:
+            response = await stub.ScaleServices(request, timeout=CALL_TIMEOUT_S)
+        for service in response.services:
             print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}")
         sys.stdout.flush()
-        return EXIT_OK if arguments.detach else await _wait(stub, list(answer.services), timeout_s, started)
+        return EXIT_OK if arguments.detach else await _wait(stub, list(response.services), timeout_s, started)
 
 
 async def _wait(
-    stub: ControlAsyncStub, services: list[Service], timeout_s: float, started: float, *, going_back: bool = False
+    stub: ControlAsyncStub, services: list[Service], timeout_s: float, started: float, *, rolling_back: bool = False
 ) -> int:
     from orch_cli.deploy.convergence import ServiceConvergence
     from orch_cli.deploy.progress import make_progress
@@ -141,21 +139,21 @@ async def _wait(
         stub, ", ".join(sorted(names)), filters, names=names, progress=progress, timeout_s=timeout_s, started=started
     )
     if outcome.detached:
-        note("\nno longer waiting; the change goes on: `orch service ls` shows it")
+        note("\nno longer waiting; the change continues: follow it with `orch service ls`")
         return EXIT_OK
     if outcome.warning:
         note(outcome.warning)
-    is_back = {item.verdict for item in outcome.services} <= {
+    is_rolled_back = {item.verdict for item in outcome.services} <= {
         ServiceConvergence.CONVERGED,
         ServiceConvergence.ROLLED_BACK,
     }
-    if going_back and outcome.services and is_back:
+    if rolling_back and outcome.services and is_rolled_back:
         return EXIT_OK
     if outcome.status != EXIT_OK:
         bad = [item for item in outcome.services if item.verdict is not ServiceConvergence.CONVERGED]
         reasons = "; ".join(f"{item.name}: {item.reason or item.verdict.value}" for item in bad)
         late = {EXIT_NOT_IN_TIME: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
-        what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not change as asked')}"
+        what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not converge')}"
         note(format_error(what, reasons, "`orch service ps NAME --no-trunc` shows every task"))
     return outcome.status
 
@@ -164,8 +162,8 @@ async def _wait(
 
 
 def _configure_change(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, id or beginning of an id")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait")
+    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
     parser.add_argument("--timeout", default="", metavar="DURATION", help="how long to wait")
 
 
@@ -178,7 +176,7 @@ async def _run_restart(arguments: argparse.Namespace) -> int:
 
 
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
-    """Goes back to the version before, or gives a service new tasks of the same one; each as an update."""
+    """Rolls services back or restarts their tasks, as a rolling update."""
     from orch_cli.commands.stack.deploy import parse_timeout_s
     from orch_cli.connection import calling, control
     from orch_cli.queries import CALL_TIMEOUT_S
@@ -192,23 +190,23 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
         for reference in arguments.references:
             request = UpdateRequest(kind=OBJECT_KIND_SERVICE, id=reference, rollback=rollback, restart=not rollback)
             with calling(f"{'roll back' if rollback else 'restart'} {reference}"):
-                answer = await stub.Update(request, timeout=CALL_TIMEOUT_S)
-            services.append(answer.object.service)
-            verb = "goes back to its previous version" if rollback else "gets new tasks"
-            print(f"{answer.object.service.spec.annotations.name} {verb}", flush=True)
-        return EXIT_OK if arguments.detach else await _wait(stub, services, timeout_s, started, going_back=rollback)
+                response = await stub.Update(request, timeout=CALL_TIMEOUT_S)
+            services.append(response.object.service)
+            verb = "is rolling back to its previous version" if rollback else "is restarting"
+            print(f"{response.object.service.spec.annotations.name} {verb}", flush=True)
+        return EXIT_OK if arguments.detach else await _wait(stub, services, timeout_s, started, rolling_back=rollback)
 
 
 # ---- inspect, rm -------------------------------------------------------------------------------------
 
 
 def _configure_references(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, id or beginning of an id")
+    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
-    parser.add_argument("--pretty", action="store_true", help="indented text instead of JSON")
+    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -225,13 +223,10 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     return await remove(arguments, OBJECT_KIND_SERVICE)
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "ls": Verb(_configure_ls, _run_ls),
-    "ps": Verb(_configure_ps, _run_ps),
-    "inspect": Verb(_configure_inspect, _run_inspect),
-    "logs": Verb(logs.configure, logs.run),
-    "scale": Verb(_configure_scale, _run_scale),
-    "rollback": Verb(_configure_change, _run_rollback),
-    "restart": Verb(_configure_change, _run_restart),
-    "rm": Verb(_configure_references, _run_rm),
-}
+LS: Final = CommandHandler(_configure_ls, _run_ls)
+PS: Final = CommandHandler(_configure_ps, _run_ps)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+SCALE: Final = CommandHandler(_configure_scale, _run_scale)
+ROLLBACK: Final = CommandHandler(_configure_change, _run_rollback)
+RESTART: Final = CommandHandler(_configure_change, _run_restart)
+RM: Final = CommandHandler(_configure_references, _run_rm)

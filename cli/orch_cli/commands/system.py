@@ -6,37 +6,37 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine
 from typing import Any, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.verbs import Verb
 from orch_proto.version import VERSION
 
 
 def _configure_version(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--client", action="store_true", help="this command's version alone")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
+    parser.add_argument("--client", action="store_true", help="show only the client version")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 def _run_version(arguments: argparse.Namespace) -> int | Coroutine[Any, Any, int]:
-    """The client's version, and the daemon's where it runs."""
-    return _print_versions(arguments, "") if arguments.client else _ask_version(arguments)
+    """Prints the client version, and the daemon version if the daemon is running."""
+    return _print_versions(arguments, "") if arguments.client else _query_version(arguments)
 
 
-async def _ask_version(arguments: argparse.Namespace) -> int:
-    """Asks the daemon; that none runs is no error."""
+async def _query_version(arguments: argparse.Namespace) -> int:
+    """Queries the daemon and prints both versions. A missing daemon is not an error."""
     from orch_cli.connection import calling, daemon
     from orch_proto.daemon_pb2 import NodeInfoRequest
 
     server = ""
     try:
         async with daemon(arguments.host) as stub:
-            with calling("ask this node's daemon"):
+            with calling("query this node's daemon"):
                 server = (await stub.NodeInfo(NodeInfoRequest(), timeout=5)).version
     except CliError as error:
-        print(f"no version of the daemon: {error.why or error.what}", file=sys.stderr)
+        print(f"cannot get the daemon version: {error.why or error.what}", file=sys.stderr)
     return _print_versions(arguments, server)
 
 
@@ -53,9 +53,13 @@ def _print_versions(arguments: argparse.Namespace, server: str) -> int:
 def _configure_events(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--audit", action="store_true", help="show the audit log of all managers (admins only)")
     parser.add_argument("--no-follow", action="store_true", help="with --audit: exit after the stored records")
-    parser.add_argument("--since", default="", metavar="TIME", help="events since: 2026-01-31T12:00:00Z, or 10m")
-    parser.add_argument("-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show what matches")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
+    parser.add_argument(
+        "--since", default="", metavar="TIME", help="show events since this time (2026-01-31T12:00:00Z or 10m)"
+    )
+    parser.add_argument(
+        "-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show only matching events"
+    )
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 async def _run_events(arguments: argparse.Namespace) -> int:
@@ -63,7 +67,7 @@ async def _run_events(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.output.objects import to_json
     from orch_cli.output.units import format_time
-    from orch_cli.queries import kind_word, parse_filters
+    from orch_cli.queries import kind_name, parse_filters
     from orch_proto.control_pb2 import EventsRequest
 
     since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
@@ -85,7 +89,7 @@ async def _run_events(arguments: argparse.Namespace) -> int:
             else:
                 reason = f": {event.reason}" if event.reason else ""
                 stamp = format_time(event.timestamp_unix_ms)
-                print(f"{stamp} {kind_word(event.kind)} {event.object_name} {event.action}{reason}", flush=True)
+                print(f"{stamp} {kind_name(event.kind)} {event.object_name} {event.action}{reason}", flush=True)
     return EXIT_OK
 
 
@@ -117,13 +121,13 @@ IMAGE_USAGES: Final = Listing(
 
 
 def _configure_df(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--node", default="", metavar="NODE", help="one node's disk; else of all nodes")
-    parser.add_argument("-v", "--verbose", action="store_true", help="images: what each shares, and has alone")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    parser.add_argument("-v", "--verbose", action="store_true", help="show the shared and unique size of each image")
     add_list_options(parser)
 
 
 async def _run_df(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import ask_nodes, image_rows
+    from orch_cli.commands.image.manage import call_nodes, image_rows
     from orch_cli.connection import control
     from orch_cli.output.units import format_size
     from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, NodeCall
@@ -131,25 +135,25 @@ async def _run_df(arguments: argparse.Namespace) -> int:
     async with control(arguments.host) as stub:
         if arguments.verbose:
             call = NodeCall(image_list=ImageListCall())
-            listed = await ask_nodes(stub, call, arguments.node, "measure the images")
+            listed = await call_nodes(stub, call, arguments.node, "read the image sizes")
             images = [
                 row
-                for answer in listed
-                for image in answer.result.image_list.images
-                for row in image_rows(image, answer.node_hostname, no_trunc=False)
+                for response in listed
+                for image in response.result.image_list.images
+                for row in image_rows(image, response.node_hostname, no_trunc=False)
             ]
             images.sort(key=lambda row: (natural_key(row["Node"]), natural_key(row["Repository"]), row["Tag"]))
             print_listing(IMAGE_USAGES, images, arguments)
             return EXIT_OK
         call = NodeCall(disk_usage=DiskUsageCall())
-        answers = await ask_nodes(stub, call, arguments.node, "measure the disks")
+        responses = await call_nodes(stub, call, arguments.node, "read the disk usage")
     rows = []
-    for answer in sorted(answers, key=lambda one: natural_key(one.node_hostname)):
-        for usage in answer.result.disk_usage.usages:
+    for response in sorted(responses, key=lambda each: natural_key(each.node_hostname)):
+        for usage in response.result.disk_usage.usages:
             share = f" ({100 * usage.reclaimable_bytes // usage.size_bytes}%)" if usage.size_bytes else ""
             rows.append(
                 {
-                    "Node": answer.node_hostname or answer.node_id,
+                    "Node": response.node_hostname or response.node_id,
                     "Type": usage.kind,
                     "Total": str(usage.total),
                     "Active": str(usage.active),
@@ -162,22 +166,20 @@ async def _run_df(arguments: argparse.Namespace) -> int:
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-a", "--all", action="store_true", help="also images that have a name and nothing wants")
-    parser.add_argument("-f", "--force", action="store_true", help="as docker's; orch does not ask in any case")
-    parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on all")
+    parser.add_argument("-a", "--all", action="store_true", help="also remove unused tagged images")
+    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.image.manage import prune_nodes
     from orch_proto.node_pb2 import ImagePruneCall
 
-    wishes = [ImagePruneCall(all=arguments.all), ImagePruneCall(only_build_cache=True)]
-    return await prune_nodes(arguments, wishes, "make room")
+    prune_calls = [ImagePruneCall(all=arguments.all), ImagePruneCall(only_build_cache=True)]
+    return await prune_nodes(arguments, prune_calls, "free disk space")
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "df": Verb(_configure_df, _run_df),
-    "prune": Verb(_configure_prune, _run_prune),
-    "version": Verb(_configure_version, _run_version),
-    "events": Verb(_configure_events, _run_events),
-}
+DF: Final = CommandHandler(_configure_df, _run_df)
+PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
+SHOW_VERSION: Final = CommandHandler(_configure_version, _run_version)
+EVENTS: Final = CommandHandler(_configure_events, _run_events)

@@ -1,1 +1,1 @@
-"""Talking with one running task: terminals, keys, streams, copies."""
+"""Interaction with a running task: streams, terminals, detach keys and file copies."""

@@ -1,4 +1,4 @@
-"""Local files to a tar and back, by docker's rules for what a copy is called at its destination."""
+"""Creates and extracts the tar archives of ``orch cp``, following Docker's rules for destination names."""
 
 from __future__ import annotations
 
@@ -15,27 +15,29 @@ from orch_cli.errors import CliError
 
 COPY_BYTES = 1 << 20
 _SEARCH = getattr(os, "O_PATH", os.O_RDONLY)  # O_PATH needs no read permission, but only Linux has it
-_ATTRIBUTE = "SCHILY.xattr."  # how a tar carries extended attributes
+_ATTRIBUTE = "SCHILY.xattr."  # prefix of the PAX headers for extended attributes
 
 
 class UnsafeArchiveError(CliError):
     """Raised when a node's archive would write something other than the requested files."""
 
     def __init__(self, why: str) -> None:
-        advice = "copy to an empty folder; if that fails too, tell your administrator that the node may be compromised"
+        advice = (
+            "copy to an empty directory; if that fails too, tell your administrator that the node may be compromised"
+        )
         super().__init__("refused an unsafe copy", why, advice)
 
 
 def source_name(path: str) -> str:
-    """What the copy of a local file or folder is called: the last part of its path, also of ``.`` and ``..``."""
+    """Returns the last component of a local path, after resolving ``.`` and ``..``."""
     return Path(os.path.abspath(path)).name or "root"
 
 
-def is_folder(path: str, *, follow_link: bool) -> bool:
-    """Whether a local path is a folder; a link is one if it is followed.
+def is_local_directory(path: str, *, follow_link: bool) -> bool:
+    """Returns whether a local path is a directory.
 
     Raises:
-        CliError: nothing is there.
+        CliError: the path is missing or inaccessible.
     """
     try:
         return stat.S_ISDIR(os.stat(path, follow_symlinks=follow_link).st_mode)
@@ -44,19 +46,19 @@ def is_folder(path: str, *, follow_link: bool) -> bool:
 
 
 def pack(path: str, name: str, target: BinaryIO, *, follow_link: bool) -> list[str]:
-    """Writes a tar of a local file or folder; returns notes on what was left out.
+    """Writes a tar archive of a local file or directory, and returns warnings about skipped entries.
 
     Args:
-        path: what to pack.
-        name: what it is called in the tar.
-        target: takes the tar.
-        follow_link: pack what a link at the end of the path points to.
+        path: the file or directory.
+        name: its name in the archive.
+        target: the output stream.
+        follow_link: whether to follow a symbolic link at the end of the path.
     """
     notes: list[str] = []
 
     def choose(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
         if info.isdev() and not info.isfifo():
-            notes.append(f"{info.name} is a device and was left out")
+            notes.append(f"skipped the device {info.name}")
             return None
         if info.isreg() or info.isdir():
             info.pax_headers = _attributes(real + info.name.removeprefix(name))
@@ -69,7 +71,7 @@ def pack(path: str, name: str, target: BinaryIO, *, follow_link: bool) -> list[s
 
 
 def _attributes(path: str) -> dict[str, str]:
-    """A file's extended attributes as headers of a tar; what is not to be kept is left out where it arrives."""
+    """Returns a file's extended attributes as PAX headers. The receiver decides which to keep."""
     with suppress(OSError):
         return {
             _ATTRIBUTE + name: os.getxattr(path, name).decode(errors="surrogateescape") for name in os.listxattr(path)
@@ -78,16 +80,15 @@ def _attributes(path: str) -> dict[str, str]:
 
 
 class Unpacker:
-    """Extracts the tar of one file or folder, which comes from a node and is not trusted.
+    """An extractor for the untrusted archive of one file or directory, as sent by a node.
 
-    Only the destination that the user named is resolved as a path. Everything below it is opened one component at a
-    time without following symbolic links, and existing files there are replaced instead of written to.
+    Only the user's destination is resolved as a path. Everything below it is opened one component at a time without
+    following symbolic links, and existing files there are replaced instead of written to.
 
     Args:
-        destination: as the user wrote it.
-        contents_only: put what is in the folder there, not the folder.
-        keep_owners: owners, special modes, access lists and capabilities of programs as in the container; otherwise
-            the user's.
+        destination: the path as given on the command line.
+        contents_only: whether to extract a directory's contents without the directory itself.
+        keep_owners: whether to preserve ownership, special mode bits, ACLs and file capabilities.
         name: the name that the first entry must have, so that the node cannot choose which file it replaces.
     """
 
@@ -96,11 +97,11 @@ class Unpacker:
         self._contents_only = contents_only
         self._keep_owners = keep_owners
         self._root = name
-        #: The trusted local folder, and the name in it that the first entry gets ("." for the folder itself).
+        #: The trusted local directory, and the name in it that the first entry gets ("." for the directory itself).
         self._anchor, self._base = Path(), "."
         #: The destination itself is an existing file. It may be a mount point or a device, so it keeps its inode.
         self._in_place = False
-        self._new_folders: list[tuple[list[str], tarfile.TarInfo]] = []
+        self._new_directories: list[tuple[list[str], tarfile.TarInfo]] = []
 
     def unpack(self, source: BinaryIO) -> None:
         """Reads the tar to its end.
@@ -119,20 +120,20 @@ class Unpacker:
             current, parent = None, -1
             for number, info in enumerate(tar):
                 if number == 0:
-                    self._begin(info)
+                    self._resolve_destination(info)
                 parts = self._parts(info.name) if number else [self._base]
-                with _explained(self._anchor, parts):
+                with _translate_errors(self._anchor, parts):
                     if parts[:-1] != current:
                         opened.close()
-                        current, parent = parts[:-1], opened.enter_context(self._folder(parts[:-1]))
+                        current, parent = parts[:-1], opened.enter_context(self._directory(parts[:-1]))
                     self._place(info, tar, parent, parts)
-        for parts, info in reversed(self._new_folders):
-            with _explained(self._anchor, parts), self._folder(parts, os.O_RDONLY) as folder:
-                os.chmod(folder, info.mode & 0o777)
-                os.utime(folder, (info.mtime, info.mtime))
+        for parts, info in reversed(self._new_directories):
+            with _translate_errors(self._anchor, parts), self._directory(parts, os.O_RDONLY) as directory:
+                os.chmod(directory, info.mode & 0o777)
+                os.utime(directory, (info.mtime, info.mtime))
 
-    def _begin(self, first: tarfile.TarInfo) -> None:
-        """Docker's rules: into a folder that is there, over a file that is there, else under a new name."""
+    def _resolve_destination(self, first: tarfile.TarInfo) -> None:
+        """Applies Docker's rules: copy into an existing directory, over an existing file, or else to a new name."""
         path = Path(self._destination)
         self._root = self._root or first.name
         whole = self._contents_only or self._root == "."
@@ -143,38 +144,42 @@ class Unpacker:
             self._anchor, self._base = path, "." if whole and first.isdir() else self._root
         elif path.exists():
             if first.isdir():
-                raise CliError(f"cannot copy to {path}", "a folder cannot be copied over a file", "name a folder")
+                raise CliError(
+                    f"cannot copy to {path}", "a directory cannot be copied over a file", "specify a directory"
+                )
             self._in_place = not path.is_symlink()
         elif self._destination.endswith("/") and not first.isdir():
-            raise CliError(f"cannot copy to {self._destination}", "there is no such folder", "make it, or leave out /")
+            raise CliError(
+                f"cannot copy to {self._destination}", "no such directory", "create it, or omit the trailing /"
+            )
         elif not path.absolute().parent.is_dir():
-            raise CliError(f"cannot copy to {path}", f"there is no folder {path.parent}", "make it first")
+            raise CliError(f"cannot copy to {path}", f"there is no directory {path.parent}", "create it first")
 
     def _parts(self, name: str) -> list[str]:
         """Returns the local path components of an entry below the first one."""
         root, *below = name.split("/")
         if root != self._root or not below or any(part in ("", ".", "..") for part in below):
-            raise UnsafeArchiveError(f"the node sent the name {name!r}, which leads elsewhere")
+            raise UnsafeArchiveError(f"the node sent the name {name!r}, which is outside the destination")
         return [self._base, *below]
 
     @contextmanager
-    def _folder(self, parts: list[str], access: int = _SEARCH) -> Iterator[int]:
-        folder = os.open(self._anchor, _SEARCH | os.O_DIRECTORY)
+    def _directory(self, parts: list[str], access: int = _SEARCH) -> Iterator[int]:
+        directory = os.open(self._anchor, _SEARCH | os.O_DIRECTORY)
         try:
             for depth, part in enumerate(parts, 1):
                 try:
                     flags = (access if depth == len(parts) else _SEARCH) | os.O_DIRECTORY | os.O_NOFOLLOW
-                    child = os.open(part, flags, dir_fd=folder)
+                    child = os.open(part, flags, dir_fd=directory)
                 except NotADirectoryError as error:
                     path = self._anchor.joinpath(*parts[:depth])
                     raise UnsafeArchiveError(
-                        f"{path} is a link or a file, and the node sent a folder for it"
+                        f"{path} is a link or a file, and the node sent a directory for it"
                     ) from error
-                os.close(folder)
-                folder = child
-            yield folder
+                os.close(directory)
+                directory = child
+            yield directory
         finally:
-            os.close(folder)
+            os.close(directory)
 
     def _place(self, info: tarfile.TarInfo, tar: tarfile.TarFile, parent: int, parts: list[str]) -> None:
         name = parts[-1]
@@ -183,11 +188,11 @@ class Unpacker:
         if info.isdir():
             with suppress(FileExistsError):
                 os.mkdir(name, 0o700, dir_fd=parent)
-                self._new_folders.append((parts, info))
-            with self._folder(parts, os.O_RDONLY) as folder:
+                self._new_directories.append((parts, info))
+            with self._directory(parts, os.O_RDONLY) as directory:
                 if self._keep_owners:
-                    os.chown(folder, info.uid, info.gid)
-                self._set_attributes(folder, info)
+                    os.chown(directory, info.uid, info.gid)
+                self._set_attributes(directory, info)
             return
         if not (self._in_place and info.isreg()):
             with suppress(FileNotFoundError):
@@ -200,8 +205,8 @@ class Unpacker:
                 os.chown(name, info.uid, info.gid, dir_fd=parent, follow_symlinks=False)
         elif info.islnk():
             *above, original = self._parts(info.linkname)
-            with self._folder(above) as folder:
-                os.link(original, name, src_dir_fd=folder, dst_dir_fd=parent, follow_symlinks=False)
+            with self._directory(above) as directory:
+                os.link(original, name, src_dir_fd=directory, dst_dir_fd=parent, follow_symlinks=False)
         else:
             os.mkfifo(name, info.mode & 0o777, dir_fd=parent)
 
@@ -222,20 +227,20 @@ class Unpacker:
             os.utime(descriptor, (info.mtime, info.mtime))
 
     def _set_attributes(self, descriptor: int, info: tarfile.TarInfo) -> None:
-        """What gives rights is set with the owners only, as special modes are."""
-        kept = ("user.", "security.capability", "system.posix_acl_") if self._keep_owners else ("user.",)
+        """Sets extended attributes. Those that grant privileges are set only if ownership is preserved."""
+        allowed = ("user.", "security.capability", "system.posix_acl_") if self._keep_owners else ("user.",)
         for header, value in info.pax_headers.items():
             name = header.removeprefix(_ATTRIBUTE)
-            if name != header and name.startswith(kept):
-                # Not every file system has them, and the file is worth more than they are.
+            if name != header and name.startswith(allowed):
+                # Not every file system supports them, and that should not fail the copy.
                 with suppress(OSError):
                     os.setxattr(descriptor, name, value.encode(errors="surrogateescape"))
 
 
 @contextmanager
-def _explained(folder: Path, parts: list[str]) -> Iterator[None]:
+def _translate_errors(directory: Path, parts: list[str]) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        advice = "what came before it has been copied; correct it and repeat"
-        raise CliError(f"cannot write {folder.joinpath(*parts)}", error.strerror or str(error), advice) from error
+        advice = "earlier files were copied; fix the problem and try again"
+        raise CliError(f"cannot write {directory.joinpath(*parts)}", error.strerror or str(error), advice) from error

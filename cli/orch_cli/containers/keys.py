@@ -1,16 +1,12 @@
-"""The keys that end a session without ending what runs in it. Pure."""
+"""Parses and detects detach keys, which end a session but leave its process running."""
 
 from __future__ import annotations
 
-from typing import Final
-
 from orch_cli.errors import UsageError
-
-DEFAULT_DETACH_KEYS: Final = "ctrl-p,ctrl-q"
 
 
 def parse_keys(text: str) -> bytes:
-    """``ctrl-p,ctrl-q`` or ``a,ctrl-@`` as the bytes that a terminal sends; docker's form.
+    """Converts Docker's key notation, such as ``ctrl-p,ctrl-q``, to the bytes that a terminal sends.
 
     Raises:
         UsageError: a key is unknown.
@@ -25,18 +21,18 @@ def parse_keys(text: str) -> bytes:
             keys.append(ord(letter) - 64)
         else:
             raise UsageError(
-                f"cannot read the detach keys {text!r}",
-                f"{name!r} is no key",
-                "write letters and ctrl-a to ctrl-z, ctrl-@, ctrl-[, ctrl-], ctrl-^, ctrl-_, with commas between",
+                f"invalid detach keys {text!r}",
+                f"{name!r} is not a valid key",
+                "use a comma-separated list of letters, ctrl-a to ctrl-z, ctrl-@, ctrl-[, ctrl-], ctrl-^ or ctrl-_",
             )
     return bytes(keys)
 
 
 class DetachKeys:
-    """Looks for a row of keys in what is typed, over any number of reads.
+    """A detector for a key sequence that may span several reads.
 
     Args:
-        keys: the row; empty: none.
+        keys: the sequence; empty to disable detaching.
     """
 
     def __init__(self, keys: bytes) -> None:
@@ -44,7 +40,7 @@ class DetachKeys:
         self._held = b""
 
     def feed(self, typed: bytes) -> tuple[bytes, bool]:
-        """What to send of what was typed, and whether the row was typed; a beginning of it is held back."""
+        """Returns the bytes to forward and whether the sequence occurred. A partial match is held back."""
         if not self._keys:
             return typed, False
         data = self._held + typed

@@ -1,4 +1,4 @@
-"""One person at a program in a task: what is typed goes there, what it writes comes back."""
+"""Forwards input and output between the user and a process in a task."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from orch_cli.errors import EXIT_OK
 from orch_proto.node_pb2 import AttachedStreams, RelayInput, TerminalSize
 
 
-async def type_input(stream: TaskStream, keys: DetachKeys | None, at_end: RelayInput) -> None:
-    """Sends standard input to the program.
+async def forward_input(stream: TaskStream, keys: DetachKeys | None, at_end: RelayInput) -> None:
+    """Forwards standard input to the process.
 
     Args:
-        stream: leads to it.
-        keys: those that leave a terminal; None: there is none.
-        at_end: what to say when nothing more comes.
+        stream: the stream to the task.
+        keys: the detach keys, or None without a terminal.
+        at_end: the frame to send at end of input.
     """
     async for typed in standard_input():
         data, detached = keys.feed(typed) if keys is not None else (typed, False)
@@ -29,8 +29,10 @@ async def type_input(stream: TaskStream, keys: DetachKeys | None, at_end: RelayI
     await stream.send(at_end)
 
 
-async def show(stream: TaskStream, on_attached: Callable[[AttachedStreams], None] = lambda _streams: None) -> int:
-    """Writes what comes; returns the exit code, or 0 when the program was left running."""
+async def forward_output(
+    stream: TaskStream, on_attached: Callable[[AttachedStreams], None] = lambda _streams: None
+) -> int:
+    """Prints the output of the process. Returns its exit code, or 0 after detaching."""
     status = EXIT_OK
     async for output in stream.outputs():
         which = output.WhichOneof("output")
@@ -44,6 +46,6 @@ async def show(stream: TaskStream, on_attached: Callable[[AttachedStreams], None
 
 
 def send_size(stream: TaskStream) -> None:
-    """Tells the program's terminal the size of this one."""
+    """Sends the size of the local terminal to the task."""
     rows, columns = terminal_size()
     stream.send_now(RelayInput(resize=TerminalSize(rows=rows, columns=columns)))

@@ -1,4 +1,4 @@
-"""One relayed call about a running task: frames to its node, outputs from it."""
+"""Bidirectional streams to running tasks, relayed by a manager."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _QUEUE_FRAMES = 16
 
 
 class TaskStream:
-    """See the module; made by `task_stream`."""
+    """A stream to the node that runs a task. Open one with `task_stream`."""
 
-    def __init__(self, doing: str) -> None:
-        self._doing = doing
+    def __init__(self, action: str) -> None:
+        self._doing = action
         self._frames: asyncio.Queue[RelayInput] = asyncio.Queue(_QUEUE_FRAMES)
         self._outputs: AsyncIterator[RelayOutput]
 
-    def begin(self, stub: ControlAsyncStub, start: ExecStart) -> None:
-        """Makes the call."""
+    def open(self, stub: ControlAsyncStub, start: ExecStart) -> None:
+        """Starts the call."""
         self._outputs = aiter(stub.Exec(self._requests(start)))
 
     async def _requests(self, start: ExecStart) -> AsyncIterator[ExecRequest]:
@@ -37,20 +37,20 @@ class TaskStream:
             yield ExecRequest(input=await self._frames.get())
 
     async def send(self, frame: RelayInput) -> None:
-        """Sends a frame, waiting while the node is slow."""
+        """Sends a frame, waiting if the queue is full."""
         await self._frames.put(frame)
 
     def send_now(self, frame: RelayInput) -> None:
-        """Sends a frame from a signal handler; dropped when very many wait."""
+        """Sends a frame without waiting, for signal handlers. Drops it if the queue is full."""
         if not self._frames.full():
             self._frames.put_nowait(frame)
 
     async def outputs(self) -> AsyncIterator[RelayOutput]:
-        """What the node says; the last one is the result.
+        """Yields the node's messages, ending with the result.
 
         Raises:
-            OrchError: the call failed, on the way or on the node.
-            CliError: it ended without a result.
+            OrchError: the call failed in transit or on the node.
+            CliError: the stream ended without a result.
         """
         with calling(self._doing):
             async for output in self._outputs:
@@ -60,18 +60,20 @@ class TaskStream:
                 yield output
                 if which == "result":
                     return
-        raise CliError(f"cannot {self._doing}", "the node ended the call without a result", "look at the log of orchd")
+        raise CliError(
+            f"cannot {self._doing}", "the node ended the call without a result", "check the orchd log on the node"
+        )
 
 
 @asynccontextmanager
-async def task_stream(stub: ControlAsyncStub, start: ExecStart, doing: str) -> AsyncIterator[TaskStream]:
-    """A call about a task; cancelled at the node when the block is left.
+async def task_stream(stub: ControlAsyncStub, start: ExecStart, action: str) -> AsyncIterator[TaskStream]:
+    """Opens a stream to a task.
 
     Args:
         stub: the control API.
-        start: target and call.
-        doing: for messages, as in "run a command in web".
+        start: the target and the call.
+        action: a description for error messages, such as "run a command in web".
     """
-    stream = TaskStream(doing)
-    stream.begin(stub, start)
+    stream = TaskStream(action)
+    stream.open(stub, start)
     yield stream

@@ -1,4 +1,4 @@
-"""The user's own terminal while a remote program has it: raw mode, size, signals, standard input."""
+"""Controls the local terminal during a remote session: raw mode, size, signals and standard input."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 
 READ_BYTES = 65536
-_PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 @contextmanager
 def raw_terminal(descriptor: int) -> Iterator[None]:
-    """Every key goes to the remote program as it is; the terminal is set right afterwards, whatever happens."""
+    """Puts the terminal in raw mode and restores its settings on exit."""
     before = termios.tcgetattr(descriptor)
     tty.setraw(descriptor, termios.TCSANOW)
     try:
@@ -27,7 +27,7 @@ def raw_terminal(descriptor: int) -> Iterator[None]:
 
 
 def terminal_size() -> tuple[int, int]:
-    """Rows and columns of the user's terminal; zeros when there is none."""
+    """Returns the rows and columns of the terminal, or zeros if there is none."""
     for descriptor in (0, 1, 2):
         try:
             size = os.get_terminal_size(descriptor)
@@ -39,7 +39,7 @@ def terminal_size() -> tuple[int, int]:
 
 @contextmanager
 def on_resize(call: Callable[[], None]) -> Iterator[None]:
-    """Calls back when the terminal has another size."""
+    """Invokes ``call`` whenever the terminal is resized."""
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGWINCH, call)
     try:
@@ -49,32 +49,32 @@ def on_resize(call: Callable[[], None]) -> Iterator[None]:
 
 
 @contextmanager
-def passing_signals(call: Callable[[int], None]) -> Iterator[None]:
-    """Hands the signals that people send to a program to ``call`` in place of ending this one."""
+def forwarding_signals(call: Callable[[int], None]) -> Iterator[None]:
+    """Passes termination and user signals to ``call`` instead of exiting."""
     loop = asyncio.get_running_loop()
-    for number in _PASSED_ON:
+    for number in _FORWARDED_SIGNALS:
         loop.add_signal_handler(number, call, int(number))
     try:
         yield
     finally:
-        for number in _PASSED_ON:
+        for number in _FORWARDED_SIGNALS:
             loop.remove_signal_handler(number)
 
 
 async def standard_input() -> AsyncIterator[bytes]:
-    """What comes on standard input, until its end; leaves the terminal's mode alone."""
+    """Yields data from standard input until end of file, without changing the terminal's mode."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
 
     def on_ready() -> None:
-        # Told once for each read: standard input is shared with the shell, so it blocks when there is nothing.
+        # Wake once per read. Standard input is shared with the shell and stays blocking, so an extra read would hang.
         loop.remove_reader(0)
         ready.set()
 
     try:
         loop.add_reader(0, on_ready)
     except (PermissionError, OSError):
-        # A regular file: always ready, and unknown to epoll.
+        # epoll does not support regular files, which are always ready.
         while data := await asyncio.to_thread(os.read, 0, READ_BYTES):
             yield data
         return
@@ -92,7 +92,7 @@ async def standard_input() -> AsyncIterator[bytes]:
 
 
 def write_output(stdout: bytes, stderr: bytes) -> None:
-    """Passes a program's output on at once."""
+    """Writes and flushes a process's output."""
     for data, stream in ((stdout, sys.stdout), (stderr, sys.stderr)):
         if data:
             stream.buffer.write(data)

@@ -1,1 +1,1 @@
-"""What a deploy does on the client: builds, applies, and waits until the cluster has what was asked for."""
+"""The client side of a deploy: builds and distributes images, and waits for the stack to converge."""

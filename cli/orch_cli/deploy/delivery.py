@@ -1,4 +1,4 @@
-"""Giving an image to the nodes of the cluster that lack it, without a registry."""
+"""Distributes an image between nodes without a registry."""
 
 from __future__ import annotations
 
@@ -20,83 +20,92 @@ from orch_rpc.errors import OrchError
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-#: Nodes that fetch at once: they all fetch from the one that has the image.
-_AT_ONCE: Final = 3
+#: Limits the load on the node from which the others fetch the image.
+_MAX_CONCURRENT: Final = 3
 
 
 @dataclass(frozen=True)
-class Delivered:
-    """What became of a delivery: host names of nodes."""
+class DeliveryResult:
+    """The host names of the nodes, grouped by the outcome of a delivery."""
 
-    had_it: tuple[str, ...]
-    got_it: tuple[str, ...]
-    #: With the reason.
+    up_to_date: tuple[str, ...]
+    received: tuple[str, ...]
+    #: Pairs of host name and reason.
     failed: tuple[tuple[str, str], ...]
 
 
 async def deliver_image(
     stub: ControlAsyncStub, reference: str, *, image_id: str = "", node: str = "", quiet: bool = False
-) -> Delivered:
-    """Have every ready node fetch an image that it lacks, or has another one of the name.
+) -> DeliveryResult:
+    """Sends an image to every ready node that lacks it or has a different image under its name.
 
     Args:
         stub: the control API.
-        reference: its name.
-        image_id: the right one's id, where it is known.
-        node: the node that has the right one, if several differ.
-        quiet: tell nothing on standard error.
+        reference: the image name.
+        image_id: the ID of the image, if known.
+        node: the source node, if nodes have different images under the name.
+        quiet: whether to hide progress.
 
     Raises:
-        OrchError, CliError: no node has it, or several have different ones.
+        CliError: no node has the image, or the name is ambiguous.
+        OrchError: the nodes cannot be queried.
     """
-    doing = f"deliver {reference}"
-    with calling(doing):
+    action = f"deliver {reference}"
+    with calling(action):
         call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
         answers = await stub.CallNodes(CallNodesRequest(call=call), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000 + 5)
-    image_id = image_id or _id_to_deliver(list(answers.answers), node, doing)
-    had_it = [answer for answer in answers.answers if answer.result.image_inspect.image.id == image_id]
-    lack_it = [answer for answer in answers.answers if answer.result.image_inspect.image.id != image_id]
-    slots = asyncio.Semaphore(_AT_ONCE)
+    image_id = image_id or _id_to_deliver(list(answers.answers), node, action)
+    up_to_date = [response for response in answers.answers if response.result.image_inspect.image.id == image_id]
+    missing = [response for response in answers.answers if response.result.image_inspect.image.id != image_id]
+    slots = asyncio.Semaphore(_MAX_CONCURRENT)
     failed: list[tuple[str, str]] = []
-    got_it: list[str] = []
+    received: list[str] = []
     display = TransferDisplay(sys.stderr, quiet=quiet)
-    tagged_at = max((answer.result.image_inspect.image.tagged_at_unix_ms for answer in had_it), default=0)
+    tagged_at = max((response.result.image_inspect.image.tagged_at_unix_ms for response in up_to_date), default=0)
 
-    async def one(answer: NodeResponse) -> None:
+    async def deliver(response: NodeResponse) -> None:
         fetch = RelayCall(
             image_fetch=ImageFetchCall(reference=reference, image_id=image_id, tagged_at_unix_ms=tagged_at)
         )
         try:
             async with slots:
                 await send_to_node(
-                    stub, fetch, iter(()), doing=doing, node=answer.node_id, display=display, label=answer.node_hostname
+                    stub,
+                    fetch,
+                    iter(()),
+                    action=action,
+                    node=response.node_id,
+                    display=display,
+                    label=response.node_hostname,
                 )
         except OrchError as error:
-            failed.append((answer.node_hostname, error.why or error.what))
-            display.message(format_error(f"node {answer.node_hostname}: {error.what}", error.why, error.advice))
+            failed.append((response.node_hostname, error.why or error.what))
+            display.message(format_error(f"node {response.node_hostname}: {error.what}", error.why, error.advice))
             return
-        got_it.append(answer.node_hostname)
-        display.message(f"{reference} delivered to {answer.node_hostname}")
+        received.append(response.node_hostname)
+        display.message(f"{reference} delivered to {response.node_hostname}")
 
-    await asyncio.gather(*(one(answer) for answer in lack_it))
-    return Delivered(tuple(answer.node_hostname for answer in had_it), tuple(sorted(got_it)), tuple(sorted(failed)))
+    await asyncio.gather(*(deliver(response) for response in missing))
+    return DeliveryResult(
+        tuple(response.node_hostname for response in up_to_date), tuple(sorted(received)), tuple(sorted(failed))
+    )
 
 
 def tagged_last(holders: Iterable[NodeResponse]) -> NodeResponse:
-    """Of the answers to an image inspection, returns the one whose image received the tag last."""
-    return max(holders, key=lambda answer: answer.result.image_inspect.image.tagged_at_unix_ms)
+    """Returns the inspection response whose image was tagged most recently."""
+    return max(holders, key=lambda response: response.result.image_inspect.image.tagged_at_unix_ms)
 
 
-def _id_to_deliver(answers: list[NodeResponse], node: str, doing: str) -> str:
-    holders = [answer for answer in answers if answer.result.HasField("image_inspect")]
+def _id_to_deliver(answers: list[NodeResponse], node: str, action: str) -> str:
+    holders = [response for response in answers if response.result.HasField("image_inspect")]
     if node:
-        holders = [answer for answer in holders if node in (answer.node_hostname, answer.node_id)]
-    ids = {answer.result.image_inspect.image.id for answer in holders}
+        holders = [response for response in holders if node in (response.node_hostname, response.node_id)]
+    ids = {response.result.image_inspect.image.id for response in holders}
     if len(ids) > 1:
-        names = ", ".join(answer.node_hostname for answer in holders)
-        why = f"it is not the same image on {names}"
-        raise CliError(f"cannot {doing}", why, "name the node that has the right one: --node NODE")
+        names = ", ".join(response.node_hostname for response in holders)
+        why = f"the name refers to different images on {names}"
+        raise CliError(f"cannot {action}", why, "select the source with --node NODE")
     if not ids:
         why = f"node {node} does not have it" if node else "no ready node has it"
-        raise CliError(f"cannot {doing}", why, "`orch image ls` shows the images of the nodes")
+        raise CliError(f"cannot {action}", why, "`orch image ls` shows the images of the nodes")
     return ids.pop()

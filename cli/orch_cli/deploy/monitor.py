@@ -77,7 +77,7 @@ class TaskMonitor:
         self._up_since_s: dict[str, float] = {}
         #: Ended tasks that get another attempt, with the longest restart delay to wait for, in milliseconds.
         self._tolerated: dict[str, int] = {}
-        #: Ids of the tasks that were not yet stable at some time during this wait.
+        #: IDs of the tasks that were not yet stable at some time during this wait.
         self._monitored: set[str] = set()
         self._is_first = True
 
@@ -88,7 +88,7 @@ class TaskMonitor:
 
         Args:
             services: the services that are waited for.
-            tasks: all their tasks, by service id.
+            tasks: all their tasks, by service ID.
             now_s: monotonic time.
             now_unix_s: wall-clock time; only gives the age of tasks that already run at the first call.
         """
@@ -122,7 +122,7 @@ class TaskMonitor:
             if others_starting or self._is_first:
                 wait_ms = defaults.DEPLOY_STARTUP_WAIT_MS if others_starting else defaults.DEPLOY_RESTART_WAIT_MS
                 self._tolerated.update({each.ended.id: wait_ms for each in restarts})
-            found[name] = self._judge_restarts(service, found[name], restarts)
+            found[name] = self._evaluate_restarts(service, found[name], restarts)
         self._is_first = False
         return apply_dependencies(services, found)
 
@@ -138,19 +138,21 @@ class TaskMonitor:
         return is_running and task.id in self._monitored and task.status.health.state != HEALTH_STATE_HEALTHY
 
     def _left_s(self, task: Task, service: Service, now_s: float) -> float:
-        """Seconds until the task is stable."""
+        """Returns the number of seconds until the task is stable."""
         if task.status.state != TASK_STATE_RUNNING:
             return math.inf
         if task.status.health.state == HEALTH_STATE_HEALTHY:
             return 0.0
         return self._up_since_s[task.id] + _period_s(service) - now_s
 
-    def _judge_restarts(self, service: Service, progress: ServiceProgress, restarts: list[_Restart]) -> ServiceProgress:
+    def _evaluate_restarts(
+        self, service: Service, progress: ServiceProgress, restarts: list[_Restart]
+    ) -> ServiceProgress:
         is_updating = service.update_status.state == UPDATE_STATE_UPDATING
         if is_job(service):
             restarts = [each for each in restarts if each.is_job_crash_loop]
         crashes = [each for each in restarts if not each.is_periodic]
-        if restarts and not crashes and len(restarts) >= progress.wanted:
+        if restarts and not crashes and len(restarts) >= progress.desired:
             return replace(progress, verdict=ServiceConvergence.CONVERGED, reason="")
         for crash in crashes:
             repeated = crash.ended.restart_count > 0 and crash.ended.id not in self._tolerated

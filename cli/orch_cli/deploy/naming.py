@@ -1,4 +1,4 @@
-"""Keeps a deploy from duplicating a stack that an earlier version of orch named after its folder."""
+"""Keeps a deploy from duplicating a stack that an earlier version of orch named after its directory."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 
-async def check_folder_stack(stub: ControlAsyncStub, stack: LoadedStack) -> None:
-    """Checks whether a stack that is named after its file already runs under the name of its folder.
+async def check_directory_stack(stub: ControlAsyncStub, stack: LoadedStack) -> None:
+    """Checks whether a stack that is named after its file already runs under the name of its directory.
 
     Raises:
-        CliError: the stack does not exist yet, and the folder's stack has some of the same services.
+        CliError: the stack does not exist yet, and the directory's stack has some of the same services.
     """
     name, old_name = stack.spec.name, folder_stack_name(stack.folder)
     if stack.name_source is not NameSource.FILE or old_name in ("", name):
@@ -29,7 +29,7 @@ async def check_folder_stack(stub: ControlAsyncStub, stack: LoadedStack) -> None
     shared = keys & await _service_keys(stub, old_name)
     if not shared:
         return
-    why = f"the stack {old_name}, named after this folder, already has these services: {', '.join(sorted(shared))}"
+    why = f"the stack {old_name}, named after this directory, already has these services: {', '.join(sorted(shared))}"
     if await _service_keys(stub, name):
         note(f"warning: {why}; use --stack {old_name} if you meant that one")
         return
@@ -42,7 +42,7 @@ async def check_folder_stack(stub: ControlAsyncStub, stack: LoadedStack) -> None
 
 
 async def _service_keys(stub: ControlAsyncStub, stack: str) -> set[str]:
-    """The services of a stack, from whichever files it was deployed, without the stack's prefix."""
+    """Returns the services of a stack, from whichever files it was deployed, without the stack's prefix."""
     services = await fetch(stub, OBJECT_KIND_SERVICE, [Filter(key="stack", values=[stack])])
-    names = [one.spec.annotations.name for one in services if isinstance(one, Service) and not one.pending_delete]
+    names = [each.spec.annotations.name for each in services if isinstance(each, Service) and not each.pending_delete]
     return {name.removeprefix(f"{stack}_") for name in names}

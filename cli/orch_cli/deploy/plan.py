@@ -1,10 +1,10 @@
-"""A plan as text: what would be made, changed, replaced, removed, and where tasks would run."""
+"""Formats the output of ``orch plan``: the changes to a stack and the placement of its tasks."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.output.listing import cut
+from orch_cli.output.listing import truncate
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
     CHANGE_KIND_NONE,
@@ -26,21 +26,21 @@ _MARKS: Final = {
 _VALUE_LENGTH: Final = 60
 
 
-def format_plan(name: str, answer: PlanStackResponse) -> list[str]:
-    """The plan's lines."""
+def format_plan(name: str, response: PlanStackResponse) -> list[str]:
+    """Returns the plan as lines of text."""
     lines = []
-    changes = [change for change in answer.changes if change.change != CHANGE_KIND_NONE]
+    changes = [change for change in response.changes if change.change != CHANGE_KIND_NONE]
     for change in changes:
         mark, word = _MARKS.get(change.change, ("?", "change"))
         kind = ObjectKind.Name(change.kind).removeprefix("OBJECT_KIND_").lower()
         lines.append(f"{mark} {kind} {change.name}: {word}")
         for field in change.fields:
-            old, new = cut(field.old_value, _VALUE_LENGTH), cut(field.new_value, _VALUE_LENGTH)
+            old, new = truncate(field.old_value, _VALUE_LENGTH), truncate(field.new_value, _VALUE_LENGTH)
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
             lines.append(f"    {field.path}: {old or '(none)'} -> {new or '(none)'}{suffix}")
     if not changes:
         lines.append(f"Nothing would change in stack {name}")
-    for placement in answer.placements:
+    for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")
         if placement.blocked_by_start_first:
             lines.append(
@@ -59,7 +59,7 @@ def _summary(placement: PlacementPlan) -> str:
         where = ", ".join(f"{node} {count}" for node, count in sorted(placement.by_node.items()))
         parts.append(f"{placement.placed} placed{f' ({where})' if where else ''}")
     if placement.unplaced:
-        parts.append(f"{placement.unplaced} without a place: {placement.explanation}")
+        parts.append(f"{placement.unplaced} cannot be placed: {placement.explanation}")
     elif placement.explanation:
         parts.append(placement.explanation)
     return ", ".join(parts)

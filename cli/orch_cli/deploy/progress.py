@@ -1,4 +1,4 @@
-"""Showing how a deploy goes on: redrawn lines on a terminal, one line per change elsewhere, JSON lines for programs."""
+"""Shows the progress of a deploy as a live terminal view, a plain log or JSON lines."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final, Protocol, TextIO
 from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.pulls import TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
-from orch_cli.output.listing import cut
+from orch_cli.output.listing import truncate
 from orch_cli.output.transfers import LOG_INTERVAL_S, describe_transfer, phase_name
 from orch_cli.output.units import format_elapsed
 
@@ -26,7 +26,7 @@ _NO_TRANSFERS: Final[Transfers] = {}
 
 
 class DeployProgress(Protocol):
-    """Takes the state of all services each time it changed."""
+    """A display for the progress of services."""
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
@@ -37,11 +37,11 @@ class DeployProgress(Protocol):
         """Reports that contact was lost or restored. The figures shown so far are no longer current."""
 
     def close(self) -> None:
-        """Leaves the terminal in order."""
+        """Finishes the display."""
 
 
 def make_progress(style: str, stack: str, stream: TextIO) -> DeployProgress:
-    """The progress for ``--progress``; ``auto`` is ``tty`` on a terminal, else ``plain``."""
+    """Returns the display for a ``--progress`` style. ``auto`` is ``tty`` on a terminal and ``plain`` otherwise."""
     if style == "auto":
         style = "tty" if stream.isatty() else "plain"
     if style == "tty":
@@ -57,29 +57,29 @@ class QuietProgress:
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Nothing."""
+        """Does nothing."""
 
     def notify(self, text: str) -> None:
         """Prints the message: like a warning, it is not progress."""
         print(f"orch: {text}", file=sys.stderr)
 
     def close(self) -> None:
-        """Nothing."""
+        """Does nothing."""
 
 
-def _word(service: ServiceProgress, transfers: Transfers) -> str:
-    """What a service is doing, in a word or the reason."""
+def _describe(service: ServiceProgress, transfers: Transfers) -> str:
+    """Returns a short description of what a service is doing."""
     if pull := transfers.get(service.name):
         return f"{pull.node}: {describe_transfer(pull.transfer)}"
-    if service.completed is not None and service.wanted:
+    if service.completed is not None and service.desired:
         return service.reason or (f"{service.running} running" if service.running else service.state)
     if service.verdict is ServiceConvergence.CONVERGED:
-        return "running" if service.wanted else service.reason or "nothing wanted"
-    return service.reason or ("updating" if service.running == service.wanted else service.verdict.value)
+        return "running" if service.desired else service.reason or "no replicas"
+    return service.reason or ("updating" if service.running == service.desired else service.verdict.value)
 
 
 class PlainProgress:
-    """One line per change, with the time: what a CI log wants."""
+    """A display that prints one timestamped line per change, suitable for CI logs."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         self._prefix = f"{stack}_"
@@ -92,9 +92,9 @@ class PlainProgress:
     ) -> None:
         """Prints the services that changed."""
         for service in services:
-            word = _word(service, transfers)
+            word = _describe(service, transfers)
             pull = transfers.get(service.name)
-            state = (service.achieved, service.wanted, service.restarts, phase_name(pull.transfer) if pull else word)
+            state = (service.achieved, service.desired, service.restarts, phase_name(pull.transfer) if pull else word)
             is_due = elapsed_s - self._shown_at_s.get(service.name, 0.0) >= (LOG_INTERVAL_S if pull else _REPEAT_S)
             if self._shown.get(service.name) != state or (
                 is_due and service.verdict is not ServiceConvergence.CONVERGED
@@ -104,7 +104,7 @@ class PlainProgress:
                 stamp = time.strftime("%H:%M:%S")
                 name = service.name.removeprefix(self._prefix)
                 goal = "running" if service.completed is None else "completed"
-                line = f"{stamp} {name} {service.achieved}/{service.wanted} {goal}"
+                line = f"{stamp} {name} {service.achieved}/{service.desired} {goal}"
                 times = "once" if service.restarts == 1 else f"{service.restarts} times"
                 restarts = f", restarted {times}" if service.restarts else ""
                 line += "" if word == goal else f", {word}"
@@ -116,11 +116,11 @@ class PlainProgress:
         self._shown.clear()
 
     def close(self) -> None:
-        """Nothing."""
+        """Does nothing."""
 
 
 class JsonProgress:
-    """One JSON object per change."""
+    """A display that prints one JSON object per change."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         self._stack = stack
@@ -139,7 +139,7 @@ class JsonProgress:
                     "stack": self._stack,
                     "service": service.name,
                     "running": service.running,
-                    "wanted": service.wanted,
+                    "wanted": service.desired,
                     "restarts": service.restarts,
                     "state": service.verdict.value,
                     "reason": service.reason,
@@ -165,11 +165,11 @@ class JsonProgress:
         self._shown.clear()
 
     def close(self) -> None:
-        """Nothing."""
+        """Does nothing."""
 
 
 class TerminalProgress:
-    """One line per service, redrawn in place."""
+    """A display that redraws one line per service in place."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         self._prefix = f"{stack}_"
@@ -179,7 +179,7 @@ class TerminalProgress:
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Draws all services; more than fit the screen are counted in the last line."""
+        """Draws the services that fit on the screen, and a count of the rest."""
         size = shutil.get_terminal_size()
         shown = (
             sorted(services, key=lambda service: service.verdict is ServiceConvergence.CONVERGED)
@@ -193,13 +193,13 @@ class TerminalProgress:
             lines.append(f"… and {len(services) - len(shown)} more services")
         if lines:
             clock = f"  {format_elapsed(elapsed_s)}"
-            lines[-1] = cut(lines[-1], max(size.columns - 1, 20) - len(clock)) + clock
-        redraw(self._stream, self._lines, (cut(escape_line(line), max(size.columns - 1, 20)) for line in lines))
+            lines[-1] = truncate(lines[-1], max(size.columns - 1, 20) - len(clock)) + clock
+        redraw(self._stream, self._lines, (truncate(escape_line(line), max(size.columns - 1, 20)) for line in lines))
         self._stream.flush()
         self._lines = len(lines)
 
     def _line(self, service: ServiceProgress, width: int, transfers: Transfers) -> str:
-        filled = _BAR if not service.wanted else min(_BAR, service.achieved * _BAR // service.wanted)
+        filled = _BAR if not service.desired else min(_BAR, service.achieved * _BAR // service.desired)
         mark = (
             "✔"
             if service.verdict is ServiceConvergence.CONVERGED
@@ -207,10 +207,10 @@ class TerminalProgress:
             if service.verdict in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK)
             else "·"
         )
-        # The figures of a download need the room of the bar.
+        # Download progress takes the place of the bar.
         bar = "" if service.name in transfers else "█" * filled + "░" * (_BAR - filled) + "  "
         name = service.name.removeprefix(self._prefix)
-        return f"{mark} {name:<{width}}  {bar}{service.achieved}/{service.wanted}  {_word(service, transfers)}"
+        return f"{mark} {name:<{width}}  {bar}{service.achieved}/{service.desired}  {_describe(service, transfers)}"
 
     def notify(self, text: str) -> None:
         """Replaces the figures with the message."""
@@ -220,5 +220,5 @@ class TerminalProgress:
         self._lines = 0
 
     def close(self) -> None:
-        """The lines stay as they were drawn last."""
+        """Leaves the last frame on the screen."""
         self._lines = 0

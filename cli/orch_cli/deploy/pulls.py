@@ -1,4 +1,4 @@
-"""Asks nodes how far the image downloads of waiting tasks have come. The figures never pass through the store."""
+"""Polls nodes for the progress of image downloads, which is not recorded in the store."""
 
 from __future__ import annotations
 
@@ -46,25 +46,25 @@ class PullTracker:
     def __init__(self, stub: ControlAsyncStub, state: StackState) -> None:
         self._stub = stub
         self._state = state
-        self._answers: dict[str, NodeResponse] = {}
+        self._responses: dict[str, NodeResponse] = {}
 
     async def run(self) -> None:
         """Polls until cancelled."""
         while True:
             await asyncio.sleep(_POLL_S)
             nodes = sorted({task.node_id for task in self._preparing()})[:_MAX_NODES]
-            found = await asyncio.gather(*(self._ask(node_id) for node_id in nodes))
-            self._answers = {answer.node_id: answer for answers in found for answer in answers}
+            found = await asyncio.gather(*(self._call(node_id) for node_id in nodes))
+            self._responses = {response.node_id: response for responses in found for response in responses}
 
     def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
         """Returns the download with the most bytes left for each service that has no failure to show, by name."""
-        names = {one.name for one in services if one.verdict is ServiceConvergence.WORKING and not one.failing_task}
+        names = {each.name for each in services if each.verdict is ServiceConvergence.WORKING and not each.failing_task}
         found = []
         for task in self._preparing():
-            if task.service_name in names and (answer := self._answers.get(task.node_id)):
+            if task.service_name in names and (response := self._responses.get(task.node_id)):
                 for image in all_images(task.spec.container):
-                    if transfer := answer.result.image_transfers.transfers.get(image.image_digest or image.image):
-                        found.append((task.service_name, TaskTransfer(answer.node_hostname, transfer)))  # noqa: PERF401
+                    if transfer := response.result.image_transfers.transfers.get(image.image_digest or image.image):
+                        found.append((task.service_name, TaskTransfer(response.node_hostname, transfer)))  # noqa: PERF401
         return dict(sorted(found, key=lambda pair: pair[1].transfer.total_bytes - pair[1].transfer.done_bytes))
 
     def _preparing(self) -> Iterator[Task]:
@@ -73,7 +73,7 @@ class PullTracker:
                 if task.status.state == TASK_STATE_PREPARING and task.desired_state <= TASK_STATE_RUNNING:
                     yield task
 
-    async def _ask(self, node_id: str) -> list[NodeResponse]:
+    async def _call(self, node_id: str) -> list[NodeResponse]:
         request = CallNodesRequest(node=node_id, call=NodeCall(image_transfers=ImageTransfersCall()))
         try:
             with calling("read the progress of image downloads"):

@@ -1,4 +1,4 @@
-"""``--with-registry-auth``: the logins of whoever deploys travel with the stack, as with docker."""
+"""``--with-registry-auth``: sends the user's registry credentials with the stack, as Docker does."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from orch_proto.specs_pb2 import SecretSpec, StackSpec
 from orch_proto.types_pb2 import Annotations
 
 
-def add_logins(spec: StackSpec) -> None:
-    """Add to a stack what this machine has for its images' registries (`orch_model.support.docker_credentials`).
+def add_credentials(spec: StackSpec) -> None:
+    """Adds the local credentials for the stack's registries to its secrets.
 
     Raises:
-        CliError: the file of logins, or a helper that it names, cannot be used.
+        CliError: the credentials file or a credential helper is unusable.
     """
     images = [each.image for service in spec.services for each in all_images(service.task.container)]
     for registry in sorted(set(map(registry_of, images))):
         try:
             found = docker_credentials.find(registry)
         except docker_credentials.DockerConfigError as error:
-            advice = "log in again (docker login, podman login), or leave out --with-registry-auth"
-            raise CliError(f"cannot take the login for {registry} along", str(error), advice) from error
+            advice = "log in again (docker login, podman login), or omit --with-registry-auth"
+            raise CliError(f"cannot read the credentials for {registry}", str(error), advice) from error
         if found is not None:
             login = RegistryLogin(
                 registry=registry,

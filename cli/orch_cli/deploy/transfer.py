@@ -1,4 +1,4 @@
-"""Sending an archive to a node (load, import, build) and following what the node says."""
+"""Runs a streaming call on a node, such as an image load or pull, and shows its progress."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from orch_rpc.errors import from_call_error
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-TIMEOUT_S: Final = 3600.0  # a build may take long; it never takes for ever
+TIMEOUT_S: Final = 3600.0  # generous, because images can be large
 
 
 async def send_to_node(
@@ -26,32 +26,32 @@ async def send_to_node(
     call: RelayCall,
     chunks: Iterator[bytes],
     *,
-    doing: str,
+    action: str,
     node: str = "",
     display: TransferDisplay | None = None,
     label: str = "",
-    take: Callable[[bytes], object] | None = None,
+    on_data: Callable[[bytes], object] | None = None,
 ) -> RelayResult:
-    """Sends ``call`` and its data to a node.
+    """Sends a call and its input to a node, and returns the result.
 
     Args:
         stub: the control API.
-        call: what the node shall do.
-        chunks: the data, in pieces of at most a relay frame.
-        doing: for messages, as in "cannot build the image web:1".
-        node: reference of the node; empty: the manager's own.
-        display: shows the progress; by default on standard error.
-        label: names this transfer on a shared display.
-        take: takes data that the node sends, in pieces.
+        call: the operation to run.
+        chunks: the input, in chunks that fit into a relay frame.
+        action: a description for error messages, such as "pull web:1".
+        node: the node's name or ID. Defaults to the manager's node.
+        display: the progress display. Defaults to one on standard error.
+        label: identifies this transfer on a shared display.
+        on_data: called with each chunk that the node sends.
 
     Raises:
-        OrchError: the call failed, on the way or on the node.
-        CliError: the stream ended without a result, or the data could not be read.
+        OrchError: the call failed in transit or on the node.
+        CliError: the stream ended without a result, or the input could not be read.
     """
     display = display or TransferDisplay(sys.stderr)
     failure: list[CliError] = []
     result: RelayResult | None = None
-    with calling(doing), ExitStack() as cleanup:
+    with calling(action), ExitStack() as cleanup:
         cleanup.callback(display.finish, label)
         accepted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         cleanup.callback(_settle, accepted, value=False)
@@ -63,8 +63,8 @@ async def send_to_node(
                 display.message(output.build_progress.text)
             elif which == "image_transfer":
                 display.update(output.image_transfer, label)
-            elif which == "data" and take is not None:
-                await asyncio.to_thread(take, output.data)
+            elif which == "data" and on_data is not None:
+                await asyncio.to_thread(on_data, output.data)
             elif which == "error":
                 if failure:
                     raise failure[0]
@@ -76,7 +76,7 @@ async def send_to_node(
         raise failure[0]
     if result is None:
         raise CliError(
-            f"cannot {doing}", "the node ended the call without a result", "look at the log of orchd on that node"
+            f"cannot {action}", "the node ended the call without a result", "check the orchd log on the node"
         )
     return result
 
@@ -94,7 +94,7 @@ async def _requests(
     if not await accepted:
         return
     try:
-        # Reading and packing may block on a slow disk, and the answers must be read meanwhile.
+        # Read in a thread, so that a slow disk does not hold up the responses.
         while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
             yield SendToNodeRequest(input=RelayInput(data=chunk))
     except CliError as error:

@@ -1,4 +1,4 @@
-"""Waiting until a stack has converged, or until it is plain that it will not."""
+"""Waits until a stack has converged or clearly will not."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 TICK_S: Final = 0.1  # monitor periods end without an event from the manager
-SETTLE_S: Final = 3.0  # a node may be about to come back, or a task about to end and free what is missing
+SETTLE_S: Final = 3.0  # gives a node time to return, or a stopping task time to free its resources
 
 
 @dataclass(frozen=True, slots=True)
 class WaitResult:
-    """How the wait ended: the exit status, the last state of the services, and whether the user left."""
+    """The outcome of a wait: the exit status, the final state of the services, and whether the user detached."""
 
     status: int
     services: Sequence[ServiceProgress]
@@ -48,12 +48,12 @@ class WaitResult:
         )
 
 
-def judge(services: Sequence[ServiceProgress]) -> int | None:
-    """The exit status that a state calls for; None: go on. What only waits for a node is judged by time."""
+def exit_status(services: Sequence[ServiceProgress]) -> int | None:
+    """Returns the exit status for a final state, or None to keep waiting. `is_stuck` covers unplaced tasks."""
     verdicts = {service.verdict for service in services}
     if verdicts <= {ServiceConvergence.CONVERGED}:
         return EXIT_OK
-    verdicts.discard(ServiceConvergence.HELD_UP)  # as good as what it waits for
+    verdicts.discard(ServiceConvergence.BLOCKED)  # the dependency determines the outcome
     if not verdicts <= {
         ServiceConvergence.CONVERGED,
         ServiceConvergence.FAILED,
@@ -65,12 +65,12 @@ def judge(services: Sequence[ServiceProgress]) -> int | None:
 
 
 def is_stuck(services: Sequence[ServiceProgress]) -> bool:
-    """Whether all that is missing waits for a node."""
+    """Returns whether some tasks cannot be placed and no other service is making progress."""
     verdicts = {service.verdict for service in services}
     return ServiceConvergence.UNPLACED in verdicts and verdicts <= {
         ServiceConvergence.CONVERGED,
         ServiceConvergence.FAILED,
-        ServiceConvergence.HELD_UP,
+        ServiceConvergence.BLOCKED,
         ServiceConvergence.UNPLACED,
         ServiceConvergence.PAUSED,
         ServiceConvergence.ROLLED_BACK,
@@ -87,16 +87,16 @@ async def wait_converged(
     timeout_s: float,
     started: float,
 ) -> WaitResult:
-    """Watches a stack until it has converged, failed, or the time is over.
+    """Watches a stack until it converges, fails or times out.
 
     Args:
         stub: the control API.
-        name: the stack's name.
-        filters: what to watch.
-        names: full names of the services that were deployed; others of the stack are not waited for.
-        progress: is shown each change.
-        timeout_s: how long to wait.
-        started: ``time.monotonic()`` at which the deploy began.
+        name: the stack name.
+        filters: selects the objects to watch.
+        names: the full names of the services to wait for.
+        progress: the display to update.
+        timeout_s: the time limit, counted from ``started``.
+        started: ``time.monotonic()`` at the start of the deploy.
     """
     state = StackState(name)
     state.notify = progress.notify
@@ -117,30 +117,23 @@ async def wait_converged(
         )
     )
     poller = asyncio.create_task(pulls.run())
-    leaver = asyncio.create_task(interrupted.wait())
+    interrupt = asyncio.create_task(interrupted.wait())
     try:
-        await asyncio.wait({watcher, leaver}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({watcher, interrupt}, return_when=asyncio.FIRST_COMPLETED)
         if watcher.done():
             return watcher.result()
         return WaitResult(EXIT_OK, [], time.monotonic() - started, detached=True)
     finally:
         with suppress(NotImplementedError, RuntimeError):
             loop.remove_signal_handler(signal.SIGINT)
-        for task in (watcher, leaver, poller):
+        for task in (watcher, interrupt, poller):
             task.cancel()
-        await asyncio.gather(watcher, leaver, poller, return_exceptions=True)
+        await asyncio.gather(watcher, interrupt, poller, return_exceptions=True)
         progress.close()
 
 
 def _services(state: StackState, names: frozenset[str], started: float, monitor: TaskMonitor) -> list[ServiceProgress]:
-    """How far the services are.
-
-    Args:
-        state: what the manager says.
-        names: of the services that are waited for.
-        started: ``time.monotonic()`` at which the change was asked for: a rollback that was over by then is history.
-        monitor: remembers the tasks of this wait.
-    """
+    """Returns the progress of the named services, ignoring rollbacks that finished before ``started``."""
     started_unix_ms = 1000 * (time.time() - (time.monotonic() - started))
     services = []
     for service in state.services.values():
@@ -177,7 +170,7 @@ async def _watch(
             services = _services(state, names, started, monitor)
             now = time.monotonic()
             show(services)
-            status = judge(services) if len(services) == len(names) else None
+            status = exit_status(services) if len(services) == len(names) else None
             if not is_stuck(services):
                 moving_at = now
             elif now - moving_at >= SETTLE_S:
@@ -188,6 +181,6 @@ async def _watch(
             if current is None:
                 continue
             confirmed = _services(current, names, started, monitor)
-            if judge(confirmed) == judge(services) and is_stuck(confirmed) == is_stuck(services):
+            if exit_status(confirmed) == exit_status(services) and is_stuck(confirmed) == is_stuck(services):
                 return WaitResult(status, services, now - started)
     return WaitResult(EXIT_NOT_IN_TIME, services, time.monotonic() - started)

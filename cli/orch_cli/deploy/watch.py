@@ -1,4 +1,4 @@
-"""Services and tasks of a stack as the manager tells them, kept up to date by its watch stream."""
+"""Keeps a local copy of a stack's services and tasks up to date from the manager's watch stream."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhaus
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-COALESCE_S: Final = 0.02  # a burst of changes is looked at once; short enough not to be felt
+COALESCE_S: Final = 0.02  # batches bursts of changes without a noticeable delay
 _TICK_PER_TASK_S: Final = 0.0002  # callers evaluate every task at each tick
 
 
 class StackState:
-    """What is known of one stack. ``complete`` once a whole snapshot has arrived."""
+    """A local copy of one stack. ``complete`` is true once the initial snapshot has arrived."""
 
     def __init__(self, name: str) -> None:
         self.name: Final = name
@@ -45,14 +45,14 @@ class StackState:
         self.notify: Callable[[str], None] = lambda text: note(f"orch: {text}")
 
     def clear(self) -> None:
-        """Forgets everything: a new snapshot follows."""
+        """Discards the state in preparation for a new snapshot."""
         self.stack = None
         self.services.clear()
         self.tasks.clear()
         self.complete = False
 
     def apply(self, event: WatchEvent) -> None:
-        """Takes one event over."""
+        """Applies a watch event."""
         if event.action == WATCH_ACTION_SNAPSHOT_END:
             self.complete = True
             return
@@ -75,30 +75,30 @@ class StackState:
             self.stack = None if removed else event.object.stack
 
     def task_count(self) -> int:
-        """How many tasks there are in any state."""
+        """Returns the number of tasks in any state."""
         return sum(map(len, self.tasks.values()))
 
 
 def stack_filter(stack_id: str, name: str) -> Filter:
-    """All that belongs to a stack, whether the manager compares ids or names."""
+    """Returns a filter that matches a stack's objects by stack ID or name."""
     return Filter(key="stack", values=[stack_id, name])
 
 
 async def follow(
     stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], deadline: float, *, tick_s: float = math.inf
 ) -> AsyncGenerator[None, None]:
-    """Yields each time ``state`` changed, at most once in ``COALESCE_S``; survives restarts and changes of the manager.
+    """Yields whenever ``state`` changes, at most once per ``COALESCE_S``. Reconnects if the manager fails.
 
     Args:
         stub: the control API.
-        state: is kept up to date.
-        filters: what to watch: `stack_filter`, or services by id.
-        deadline: ``time.monotonic()`` at which it ends.
+        state: the copy to keep up to date.
+        filters: selects the objects to watch.
+        deadline: the ``time.monotonic()`` value at which to stop.
         tick_s: also yields after this many seconds without a change; less often for a large stack.
 
     Raises:
-        OrchError: when the manager refuses to be watched.
-        Unavailable: contact was lost, and was not restored in time or by the deadline.
+        OrchError: the manager rejected the watch.
+        Unavailable: contact was lost and not restored in time.
     """
     changed = asyncio.Event()
     reader = asyncio.create_task(_read(stub, state, filters, changed))
@@ -148,12 +148,12 @@ async def read_current(stub: ControlAsyncStub, name: str, filters: Sequence[Filt
 
 async def _read(stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], changed: asyncio.Event) -> None:
     """Reads the stream into ``state``, and reopens it after a temporary failure."""
-    doing = f"watch the stack {state.name}"
+    action = f"watch the stack {state.name}"
     state.clear()
     while True:
-        cause: OrchError = Unavailable(f"cannot {doing}", "the manager ended the stream")
+        cause: OrchError = Unavailable(f"cannot {action}", "the manager ended the stream")
         try:
-            with calling(doing):
+            with calling(action):
                 async for event in stub.Watch(_request(filters)):
                     state.apply(event)
                     if state.complete:

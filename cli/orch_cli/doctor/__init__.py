@@ -1,1 +1,1 @@
-"""`orch doctor`: has nodes examine the network, and says in words what is wrong and what to do."""
+"""The analysis behind ``orch doctor``: turns test results from nodes into findings and advice."""

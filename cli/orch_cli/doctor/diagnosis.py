@@ -1,4 +1,4 @@
-"""From what nodes found on their ways to each other to sentences about what is wrong. Pure."""
+"""Turns the results of network probes into findings. No I/O."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Final
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
 
-#: How far a clock may be off before somebody is told; certificates and the order of log lines depend on clocks.
+#: The largest clock skew that is not reported. Certificates and log order depend on synchronised clocks.
 _CLOCK_MS: Final = 1000
-_NAMED_WAYS: Final = 4
-#: What nodes say of a way on which no larger ping is answered.
+_MAX_LISTED_PATHS: Final = 4
+#: The path MTU that nodes report when only the smallest ping gets a reply.
 _SMALL_PING_BYTES: Final = 96
-#: Two nodes, by hostname.
-Way = frozenset[str]
+#: The host names at the two ends of a network path.
+NodePair = frozenset[str]
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What is wrong, why, and what to do; a ``note`` is worth knowing and no problem."""
+    """A problem with its cause and remedy. If ``note`` is set, the finding is only informational."""
 
     subject: str
     nodes: tuple[str, ...]
@@ -33,57 +33,57 @@ class Finding:
 
 @dataclass(slots=True)
 class Examination:
-    """What an examination gathered."""
+    """The test results from all nodes."""
 
-    #: Those that were to take part.
+    #: The nodes that were asked to take part.
     nodes: Sequence[ExaminedNode]
-    #: What nodes said of themselves, by node id.
+    #: The results of local checks, by node ID.
     opened: dict[str, NetworkExamineResult] = field(default_factory=dict)
-    #: What they found of each other, by node id.
+    #: The results of peer probes, by node ID.
     probed: dict[str, NetworkExamineResult] = field(default_factory=dict)
-    #: Why a node that answers took no part, by node id.
+    #: The errors of reachable nodes that could not take part, by node ID.
     refused: dict[str, str] = field(default_factory=dict)
-    #: Why a connected node cannot start tasks, by node id.
+    #: Why a connected node cannot start tasks, by node ID.
     unhealthy: dict[str, str] = field(default_factory=dict)
-    #: Clocks of nodes in Unix milliseconds, by node id, read within ``clocks_took_ms``.
+    #: Clocks of nodes in Unix milliseconds, by node ID, read within ``clocks_took_ms``.
     clocks: dict[str, int] = field(default_factory=dict)
     clocks_took_ms: int = 0
-    #: UDP port of overlays.
+    #: The UDP port for overlay traffic.
     data_path_port: int = defaults.DATA_PATH_PORT
 
     def name(self, node_id: str) -> str:
-        """A node's hostname."""
+        """Returns a node's hostname."""
         return next(node.hostname or node.node_id for node in self.nodes if node.node_id == node_id)
 
     def probes(self) -> Iterable[tuple[str, str, PeerProbe]]:
-        """Each probe with the ids of who sent it and whom it was for."""
+        """Yields the source node ID, target node ID and result of each probe."""
         for source, result in self.probed.items():
             for probe in result.probes:
                 yield source, probe.node_id, probe
 
     def in_overlay(self) -> set[str]:
-        """The ids of the nodes that could be reached over an overlay."""
+        """Returns the IDs of the nodes that should be reachable over an overlay."""
         failed = {
             node_id
             for node_id, result in self.opened.items()
             if any(complaint.subject == "overlay" for complaint in result.complaints)
         }
-        able = {node.node_id for node in self.nodes if node.answers and node.data_path_address}
-        return able & self.opened.keys() - failed
+        eligible = {node.node_id for node in self.nodes if node.answers and node.data_path_address}
+        return eligible & self.opened.keys() - failed
 
 
 def diagnose(examination: Examination) -> list[Finding]:
-    """Everything that is wrong or worth knowing, problems first."""
+    """Returns all findings, with problems before notes."""
     forwarding, used_notes = _forwarding(examination)
     found = [
-        *_silent_nodes(examination),
+        *_unreachable_nodes(examination),
         *_refused(examination),
-        *_ways(examination),
-        *_narrow_ways(examination),
+        *_broken_paths(examination),
+        *_small_mtus(examination),
         *_closed_ports(examination),
         *forwarding,
         *_clocks(examination),
-        *_own_complaints(examination, used_notes),
+        *_local_findings(examination, used_notes),
     ]
     return sorted(found, key=lambda finding: finding.note)
 
@@ -91,7 +91,7 @@ def diagnose(examination: Examination) -> list[Finding]:
 # ---- single nodes ----------------------------------------------------------------------------------------------------
 
 
-def _silent_nodes(examination: Examination) -> list[Finding]:
+def _unreachable_nodes(examination: Examination) -> list[Finding]:
     pinged_by: dict[str, list[str]] = {}
     for source, target, probe in examination.probes():
         if probe.answers_ping:
@@ -104,23 +104,26 @@ def _silent_nodes(examination: Examination) -> list[Finding]:
             continue
         if node.answers:
             if not node.data_path_address:
-                found.append(_outside(node))
+                found.append(_no_data_path(node))
             continue
         callers = pinged_by.get(node.node_id)
         if callers:
-            why = f"its host answers {_listed(sorted(callers))}: orchd does not run there, or does not reach a manager"
-            advice = "look there: systemctl status orchd; managers take connections at port 2377"
+            why = (
+                f"its host replies to pings from {_listed(sorted(callers))}: orchd is not running or cannot reach "
+                "a manager"
+            )
+            advice = "run systemctl status orchd on that node; managers listen on port 2377"
             advice += "; if it left the cluster: orch node rm"
         else:
-            why = f"nobody reaches its host either ({node.data_path_address or 'no address known'})"
-            advice = "switch it on or mend its network; if it is gone for good: orch node rm --force"
-        found.append(Finding("node", (node.hostname,), "does not answer the manager", why, advice))
+            why = f"its host is unreachable too ({node.data_path_address or 'no address known'})"
+            advice = "power it on or repair its network; if it is permanently lost: orch node rm --force"
+        found.append(Finding("node", (node.hostname,), "does not respond to the manager", why, advice))
     return found
 
 
-def _outside(node: ExaminedNode) -> Finding:
-    why = "it has no data-path address, as without root"
-    return Finding("node", (node.hostname,), "its tasks do not reach those of other nodes", why, note=True)
+def _no_data_path(node: ExaminedNode) -> Finding:
+    why = "it has no data-path address, which is normal for a rootless node"
+    return Finding("node", (node.hostname,), "its tasks cannot reach tasks on other nodes", why, note=True)
 
 
 def _refused(examination: Examination) -> list[Finding]:
@@ -130,16 +133,16 @@ def _refused(examination: Examination) -> list[Finding]:
     return [Finding("node", tuple(sorted(nodes)), "could not be examined", why) for why, nodes in names.items()]
 
 
-def _own_complaints(examination: Examination, used: Collection[str]) -> list[Finding]:
-    """What nodes say of themselves; the same of several nodes is said once."""
-    speakers: dict[tuple[str, str, str, str, bool], list[str]] = {}
+def _local_findings(examination: Examination, used: Collection[str]) -> list[Finding]:
+    """Returns the problems that nodes report about themselves, merging duplicates."""
+    reporters: dict[tuple[str, str, str, str, bool], list[str]] = {}
     for node_id, result in (*examination.opened.items(), *examination.probed.items()):
         for complaint in result.complaints:
             if complaint.what not in used:
-                speakers.setdefault(_as_key(complaint), []).append(examination.name(node_id))
+                reporters.setdefault(_as_key(complaint), []).append(examination.name(node_id))
     return [
         Finding(subject, tuple(sorted(names)), what, why, advice, note)
-        for (subject, what, why, advice, note), names in speakers.items()
+        for (subject, what, why, advice, note), names in reporters.items()
     ]
 
 
@@ -148,7 +151,7 @@ def _as_key(complaint: NodeFinding) -> tuple[str, str, str, str, bool]:
 
 
 def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
-    """Nodes that drop what tasks send outward; and what they say of their firewalls, which explains it."""
+    """Returns findings for nodes that drop outbound task traffic, and the firewall notes that they quote."""
     found, used = [], set()
     for node_id, result in examination.probed.items():
         reached = [probe for probe in result.probes if probe.answers_ping]
@@ -156,9 +159,11 @@ def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
             continue
         notes = [each for each in examination.opened[node_id].complaints if each.subject == "firewall"]
         used |= {note.what for note in notes}
-        why = "; ".join(note.what for note in notes) or "something on it drops forwarded packets"
-        advice = "have its firewall accept packets that are forwarded from and to the interfaces orn-*"
-        found.append(Finding("firewall", (examination.name(node_id),), "its tasks reach nothing outside", why, advice))
+        why = "; ".join(note.what for note in notes) or "the node drops forwarded packets"
+        advice = "allow forwarding from and to the interfaces orn-* in its firewall"
+        found.append(
+            Finding("firewall", (examination.name(node_id),), "its tasks cannot reach external hosts", why, advice)
+        )
     return found, used
 
 
@@ -167,16 +172,16 @@ def _clocks(examination: Examination) -> list[Finding]:
         return []
     middle = median(examination.clocks.values())
     allowed = _CLOCK_MS + examination.clocks_took_ms
-    off = {node_id: clock - middle for node_id, clock in examination.clocks.items() if abs(clock - middle) > allowed}
+    skewed = {node_id: clock - middle for node_id, clock in examination.clocks.items() if abs(clock - middle) > allowed}
     return [
         Finding(
             "clock",
             (examination.name(node_id),),
-            f"its clock is {abs(by_ms) / 1000:.0f} s {'ahead' if by_ms > 0 else 'behind'}",
+            f"its clock is {abs(skew_ms) / 1000:.0f} s {'ahead' if skew_ms > 0 else 'behind'}",
             "certificates and the order of log lines depend on it",
-            "have all nodes keep time with one source (chrony, systemd-timesyncd)",
+            "synchronise all nodes with the same time source (chrony, systemd-timesyncd)",
         )
-        for node_id, by_ms in off.items()
+        for node_id, skew_ms in skewed.items()
     ]
 
 
@@ -190,33 +195,35 @@ def _closed_ports(examination: Examination) -> list[Finding]:
             "port",
             tuple(sorted(names)),
             f"cannot connect to manager {examination.name(target)} at port {port}/tcp",
-            "a firewall between them drops or refuses it",
+            "a firewall drops or rejects the connection",
             f"open {port}/tcp on managers for all nodes",
         )
         for (target, port), names in callers.items()
     ]
 
 
-# ---- ways between nodes ----------------------------------------------------------------------------------------------
+# ---- paths between nodes --------------------------------------------------------------------------------------------
 
 
-def _ways(examination: Examination) -> list[Finding]:
-    able = examination.in_overlay()
-    tried: set[Way] = set()
-    troubled: dict[str, dict[Way, PeerProbe]] = {}
+def _broken_paths(examination: Examination) -> list[Finding]:
+    eligible = examination.in_overlay()
+    tried: set[NodePair] = set()
+    failing: dict[str, dict[NodePair, PeerProbe]] = {}
     for source, target, probe in examination.probes():
-        if source not in able or target not in able:
+        if source not in eligible or target not in eligible:
             continue
-        way = frozenset((examination.name(source), examination.name(target)))
-        tried.add(way)
-        trouble = _trouble_of(probe)
-        if trouble:
-            troubled.setdefault(trouble, {})[way] = probe
-    return [_TROUBLES[trouble](examination, _culprits(ways, tried), ways) for trouble, ways in troubled.items()]
+        path = frozenset((examination.name(source), examination.name(target)))
+        tried.add(path)
+        failure = _first_failure(probe)
+        if failure:
+            failing.setdefault(failure, {})[path] = probe
+    return [
+        _FINDING_BY_FAILURE[failure](examination, _culprits(paths, tried), paths) for failure, paths in failing.items()
+    ]
 
 
-def _trouble_of(probe: PeerProbe) -> str:
-    """The first thing that fails on a way: each later one needs those before."""
+def _first_failure(probe: PeerProbe) -> str:
+    """Returns the first check that fails on a path, since later checks depend on it. Empty if all pass."""
     if not probe.overlay_small:
         return "overlay" if probe.answers_ping else "way"
     if not probe.overlay_full:
@@ -224,79 +231,81 @@ def _trouble_of(probe: PeerProbe) -> str:
     return "" if probe.overlay_stream else "stream"
 
 
-def _culprits(ways: Collection[Way], tried: Collection[Way]) -> tuple[str, ...]:
-    """The nodes with which every way is in trouble, if they explain all of it; else both ends of every way."""
-    ends = sorted({name for way in ways for name in way})
-    alone = [
+def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple[str, ...]:
+    """Returns the nodes whose paths all fail, if they explain every failure, or else both ends of each failing path."""
+    ends = sorted({name for path in paths for name in path})
+    isolated = [
         name
         for name in ends
-        if len(with_it := [way for way in tried if name in way]) > 1 and all(way in ways for way in with_it)
+        if len(node_paths := [path for path in tried if name in path]) > 1 and all(path in paths for path in node_paths)
     ]
-    return tuple(alone if all(way & set(alone) for way in ways) else ends)
+    return tuple(isolated if all(path & set(isolated) for path in paths) else ends)
 
 
-def _between(ways: Collection[Way], culprits: Sequence[str]) -> str:
-    """Where it happens, in words."""
-    pairs = sorted(tuple(sorted(way)) for way in ways)
+def _between(paths: Collection[NodePair], culprits: Sequence[str]) -> str:
+    """Describes the affected paths, such as "between a and b"."""
+    pairs = sorted(tuple(sorted(path)) for path in paths)
     if len(pairs) > 1 and len(culprits) == 1:
         return f"between {culprits[0]} and all other nodes"
-    named = [" and ".join(pair) for pair in pairs[:_NAMED_WAYS]]
-    more = f", and {len(pairs) - _NAMED_WAYS} more pairs" if len(pairs) > _NAMED_WAYS else ""
+    named = [" and ".join(pair) for pair in pairs[:_MAX_LISTED_PATHS]]
+    more = f", and {len(pairs) - _MAX_LISTED_PATHS} more pairs" if len(pairs) > _MAX_LISTED_PATHS else ""
     return f"between {', '.join(named)}{more}"
 
 
-def _no_way(examination: Examination, culprits: tuple[str, ...], ways: Mapping[Way, PeerProbe]) -> Finding:
+def _no_connectivity(
+    examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]
+) -> Finding:
     del examination
     return Finding(
         "way",
         culprits,
-        f"no packet gets through {_between(ways, culprits)}",
-        "neither ping nor UDP is answered at the data-path addresses",
-        "look for a cable, route or firewall that parts them; orch node inspect shows the addresses",
+        f"no packet gets through {_between(paths, culprits)}",
+        "the data-path addresses respond to neither ping nor UDP",
+        "check cables, routes and firewalls; orch node inspect shows the addresses",
     )
 
 
-def _no_overlay(examination: Examination, culprits: tuple[str, ...], ways: Mapping[Way, PeerProbe]) -> Finding:
+def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
     port = examination.data_path_port
     return Finding(
         "overlay",
         culprits,
-        f"tasks do not reach each other {_between(ways, culprits)}",
-        f"ping is answered and the overlay is not: something drops VXLAN, UDP port {port}",
-        f"open {port}/udp between all nodes; where others use it, as VMware does: orch cluster update --data-path-port",
+        f"tasks cannot reach each other {_between(paths, culprits)}",
+        f"ping works but the overlay does not: something drops VXLAN on UDP port {port}",
+        f"open {port}/udp between all nodes; if it is taken (as on VMware), use orch cluster update --data-path-port",
     )
 
 
-def _too_large(examination: Examination, culprits: tuple[str, ...], ways: Mapping[Way, PeerProbe]) -> Finding:
-    """Where hosts answer large pings, networks follow what passes; so here they do not, or UDP alone is cut."""
+def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
+    """Reports the loss of large packets. The MTU adapts to pings, so either large pings or only UDP are blocked."""
     del examination
-    passing = min((probe.path_mtu_bytes for probe in ways.values()), default=0)
-    size = f"pings of {passing} bytes pass, and UDP of that size does not"
+    mtu = min((probe.path_mtu_bytes for probe in paths.values()), default=0)
+    size = f"pings of {mtu} bytes pass, but UDP packets of that size do not"
     return Finding(
         "size",
         culprits,
-        f"large packets of tasks get lost {_between(ways, culprits)}",
-        size if passing > _SMALL_PING_BYTES else "and large pings too, so orch cannot tell what passes",
-        "let the way carry what the interfaces do, or give networks a smaller mtu (driver_opts of a stack file)",
+        f"large packets from tasks are lost {_between(paths, culprits)}",
+        size if mtu > _SMALL_PING_BYTES else "large pings are lost too, so orch cannot measure the path MTU",
+        "raise the path MTU to match the interfaces, or set a smaller mtu in the network's driver_opts",
     )
 
 
-def _narrow_ways(examination: Examination) -> list[Finding]:
-    """Ways that carry less than the widest interface takes: networks follow, and transfers are slower."""
+def _small_mtus(examination: Examination) -> list[Finding]:
+    """Reports paths whose MTU is below the largest interface MTU. Networks adapt, but transfers are slower."""
     widest = max((result.mtu_bytes for result in examination.opened.values()), default=0)
     probes = [
         (frozenset((examination.name(source), examination.name(target))), probe)
         for source, target, probe in examination.probes()
         if probe.path_mtu_bytes > _SMALL_PING_BYTES
     ]
-    narrow: dict[Way, PeerProbe] = {}
-    for way, probe in probes:
-        if probe.path_mtu_bytes < widest and probe.path_mtu_bytes <= narrow.get(way, probe).path_mtu_bytes:
-            narrow[way] = probe
+    narrow: dict[NodePair, PeerProbe] = {}
+    for path, probe in probes:
+        if probe.path_mtu_bytes < widest and probe.path_mtu_bytes <= narrow.get(path, probe).path_mtu_bytes:
+            narrow[path] = probe
     if not narrow:
         return []
-    culprits = _culprits(narrow, {way for way, _ in probes})
-    passing = min(probe.path_mtu_bytes for probe in narrow.values())
+    culprits = _culprits(narrow, {path for path, _ in probes})
+    mtu = min(probe.path_mtu_bytes for probe in narrow.values())
     interfaces = sorted(
         f"{examination.name(node_id)}: {result.interface} {result.mtu_bytes}"
         for node_id, result in examination.opened.items()
@@ -306,15 +315,15 @@ def _narrow_ways(examination: Examination) -> list[Finding]:
         Finding(
             "mtu",
             culprits,
-            f"packets of more than {passing} bytes do not pass {_between(narrow, culprits)}",
-            f"an interface or something on the way takes no more ({'; '.join(interfaces)}; the widest takes {widest})",
-            "networks follow that within a minute; they are faster with one MTU on all ways",
+            f"packets of more than {mtu} bytes do not pass {_between(narrow, culprits)}",
+            f"an interface or the path has a smaller MTU ({'; '.join(interfaces)}; the largest is {widest})",
+            "networks adapt within a minute, but are faster if all paths have the same MTU",
             note=True,
         )
     ]
 
 
-def _no_stream(examination: Examination, culprits: tuple[str, ...], ways: Mapping[Way, PeerProbe]) -> Finding:
+def _no_stream(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
     cards = {
         f"{examination.name(node_id)}: {result.interface}{f' ({result.driver})' if result.driver else ''}"
         for node_id, result in examination.opened.items()
@@ -323,14 +332,16 @@ def _no_stream(examination: Examination, culprits: tuple[str, ...], ways: Mappin
     return Finding(
         "offload",
         culprits,
-        f"TCP connections of tasks hang {_between(ways, culprits)}",
-        "single packets pass and streams do not: a network card computes checksums of VXLAN wrongly",
-        f"turn that off and repeat: ethtool -K INTERFACE tx-checksum-ip-generic off ({'; '.join(sorted(cards))})",
+        f"TCP connections from tasks hang {_between(paths, culprits)}",
+        "single packets pass but streams do not: a network card miscalculates VXLAN checksums",
+        f"disable offloading and retry: ethtool -K INTERFACE tx-checksum-ip-generic off ({'; '.join(sorted(cards))})",
     )
 
 
-_TROUBLES: Final[Mapping[str, Callable[[Examination, tuple[str, ...], Mapping[Way, PeerProbe]], Finding]]] = {
-    "way": _no_way,
+_FINDING_BY_FAILURE: Final[
+    Mapping[str, Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Finding]]
+] = {
+    "way": _no_connectivity,
     "overlay": _no_overlay,
     "size": _too_large,
     "stream": _no_stream,

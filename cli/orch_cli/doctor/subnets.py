@@ -1,4 +1,4 @@
-"""Finds networks whose subnets overlap routes of the nodes. Pure."""
+"""Finds networks whose subnets overlap the routes of nodes."""
 
 from __future__ import annotations
 

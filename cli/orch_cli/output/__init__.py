@@ -1,1 +1,1 @@
-"""What people and scripts read: tables, templates, durations, sizes, JSON."""
+"""Output formatting: tables, templates, durations, sizes and JSON."""

@@ -1,4 +1,4 @@
-"""Lists of objects in the forms that ``--format`` and ``-q`` ask for."""
+"""Prints lists of objects according to ``--format`` and ``--quiet``."""
 
 from __future__ import annotations
 
@@ -19,20 +19,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """One kind of list.
+    """The columns of a list command."""
 
-    Args:
-        columns: field and header of the default table, in order.
-        quiet: the field that ``-q`` prints.
-        extra: further fields with the headers that ``table {{.Field}}`` gives them.
-    """
-
+    #: The field and header of each column in the default table.
     columns: tuple[tuple[str, str], ...]
+    #: The field that ``--quiet`` prints.
     quiet: str
+    #: Additional fields and headers, available to ``--format``.
     extra: tuple[tuple[str, str], ...] = ()
 
     def headers(self) -> dict[str, str]:
-        """Header of each field."""
+        """Returns the header of each field."""
         return dict((*self.columns, *self.extra))
 
 
@@ -41,9 +38,9 @@ def add_list_options(parser: argparse.ArgumentParser, *, no_trunc: bool = False,
     parser.add_argument(
         "--format", metavar="FORMAT", default="table", help='table, json, "table {{.Name}}" or "{{.Name}}"'
     )
-    parser.add_argument("-q", "--quiet", action="store_true", help="print ids only")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only IDs")
     if no_trunc:
-        parser.add_argument("--no-trunc", action="store_true", help="show ids and errors in full")
+        parser.add_argument("--no-trunc", action="store_true", help="show IDs and errors in full")
     if filters:
         parser.add_argument(
             "-f",
@@ -51,17 +48,17 @@ def add_list_options(parser: argparse.ArgumentParser, *, no_trunc: bool = False,
             metavar="KEY=VALUE",
             action="append",
             default=[],
-            help="show what matches; repeat a key for alternatives",
+            help="filter the list; repeat a key to match any of several values",
         )
 
 
 def print_listing(
     listing: Listing, rows: Sequence[Mapping[str, str]], arguments: argparse.Namespace, stream: TextIO | None = None
 ) -> None:
-    """Prints the rows. An empty table is its header alone.
+    """Prints the rows. If there are none, a table still has its header.
 
     Raises:
-        UsageError: for a format that is not understood.
+        UsageError: the format is invalid.
     """
     stream = stream or sys.stdout
     if getattr(arguments, "quiet", False):
@@ -99,7 +96,7 @@ def _print_table(headers: Sequence[str], rows: Sequence[Sequence[str]], stream: 
 
 
 def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """A table as lines, for places that are no list of objects."""
+    """Formats a table as lines with aligned columns."""
     rows = [[escape_line(cell) for cell in cells] for cells in rows]
     widths = [max(map(len, cells)) for cells in zip(headers, *rows, strict=True)]
     return [
@@ -109,15 +106,15 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[s
 
 
 def natural_key(text: str) -> list[tuple[int, int, str]]:
-    """Sorts ``a2`` before ``a10``."""
+    """Returns a sort key that orders ``a2`` before ``a10``."""
     return [(0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part]
 
 
 def short_id(identifier: str, *, full: bool = False) -> str:
-    """The first twelve characters of an id, or all."""
+    """Shortens an ID to twelve characters, unless ``full`` is set."""
     return identifier if full else identifier.removeprefix("sha256:")[:12]
 
 
-def cut(text: str, length: int) -> str:
-    """At most ``length`` characters, with an ellipsis where something was cut."""
+def truncate(text: str, length: int) -> str:
+    """Truncates text to ``length`` characters, ending it with an ellipsis."""
     return text if len(text) <= length else text[: length - 1] + "…"

@@ -1,4 +1,4 @@
-"""Who is in a network: its services with their virtual addresses, and the tasks that have an address there. Pure."""
+"""Lists the services and tasks that are attached to a network."""
 
 from __future__ import annotations
 
@@ -13,20 +13,25 @@ from orch_proto.types_pb2 import TaskState
 def members(
     network_id: str, services: Iterable[Service], tasks: Iterable[Task], nodes: Mapping[str, str]
 ) -> list[dict[str, object]]:
-    """The services of a network by name.
+    """Returns the services on a network, sorted by name, with their virtual IPs and tasks.
 
     Args:
-        network_id: of the network.
-        services: of the whole cluster.
-        tasks: of the whole cluster; those that have ended hold no address.
-        nodes: names of nodes by id.
+        network_id: the network's ID.
+        services: all services in the cluster.
+        tasks: all tasks in the cluster. Finished tasks are skipped.
+        nodes: host names by node ID.
     """
     holders: dict[str, list[dict[str, object]]] = {}
     for task in sorted(tasks, key=lambda task: natural_key(task_name(task))):
-        for on in task.networks:
-            if on.network_id == network_id and task.status.state < TaskState.TASK_STATE_COMPLETE:
+        for attachment in task.networks:
+            if attachment.network_id == network_id and task.status.state < TaskState.TASK_STATE_COMPLETE:
                 name, node = task_name(task), nodes.get(task.node_id, task.node_id)
-                member: dict[str, object] = {"name": name, "id": task.id, "node": node, "addresses": list(on.addresses)}
+                member: dict[str, object] = {
+                    "name": name,
+                    "id": task.id,
+                    "node": node,
+                    "addresses": list(attachment.addresses),
+                }
                 holders.setdefault(task.service_id, []).append(member)
     found: list[dict[str, object]] = []
     for service in sorted(services, key=lambda service: natural_key(service.spec.annotations.name)):

@@ -1,4 +1,4 @@
-"""Objects of the cluster as JSON, and as indented text for ``inspect --pretty``."""
+"""Prints cluster objects as JSON, or as indented text for ``inspect --pretty``."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ if TYPE_CHECKING:
 
 
 def to_json(message: Message) -> dict[str, object]:
-    """A message in protobuf's JSON form, with the field names of the contract."""
+    """Converts a protobuf message to JSON values, keeping the original field names."""
     from google.protobuf.json_format import MessageToDict
 
     return MessageToDict(message, preserving_proto_field_name=True)
 
 
 def print_inspected(messages: Sequence[Message], *, pretty: bool) -> None:
-    """Prints a JSON array, or with ``pretty`` indented text."""
+    """Prints protobuf messages as a JSON array, or as indented text if ``pretty`` is set."""
     print_values([to_json(message) for message in messages], pretty=pretty)
 
 
 def print_values(values: Sequence[dict[str, object]], *, pretty: bool) -> None:
-    """The same for what is more than one object."""
+    """Prints dictionaries as a JSON array, or as indented text if ``pretty`` is set."""
     if not pretty:
         print(json.dumps(values, indent=4, ensure_ascii=False))
         return

@@ -1,4 +1,4 @@
-"""Where a service is reached from outside, and whom its tasks take for the client."""
+"""Describes a service's published ports and the client address that its tasks see."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, Endpoint
 
 
 def publishing_lines(name: str, endpoint: Endpoint) -> list[str]:
-    """One line for each way in which ports of a service are published.
+    """Returns one line for each publishing mode that a service uses.
 
     Args:
-        name: of the service, for people.
-        endpoint: as the cluster has given it: dynamic ports have their number.
+        name: the service name to show.
+        endpoint: the allocated endpoint, with dynamic ports filled in.
     """
     on_tasks_nodes = [port for port in endpoint.ports if port.mode == PUBLISH_MODE_HOST]
     everywhere = [port for port in endpoint.ports if port.mode != PUBLISH_MODE_HOST]
     version = endpoint.spec.proxy_protocol
-    told = [port for port in everywhere if version and port.protocol == PORT_PROTOCOL_TCP]
-    kept = "tasks see the client's address"
-    ways = (
-        (on_tasks_nodes, f"on nodes with a task; {kept}"),
-        (told, f"on every node; tasks are told the client's address (PROXY protocol v{version})"),
+    proxied = [port for port in everywhere if version and port.protocol == PORT_PROTOCOL_TCP]
+    preserved = "tasks see the client's address"
+    modes = (
+        (on_tasks_nodes, f"on nodes with a task; {preserved}"),
+        (proxied, f"on every node; tasks receive the client's address (PROXY protocol v{version})"),
         (
-            [port for port in everywhere if port not in told],
-            f"on every node; {kept} if the node that is called has a task, else that node's",
+            [port for port in everywhere if port not in proxied],
+            f"on every node; {preserved} if the receiving node runs a task, otherwise that node's",
         ),
     )
-    return [f"{name}: {join_ports(ports)} {how}" for ports, how in ways if ports]
+    return [f"{name}: {join_ports(ports)} {how}" for ports, how in modes if ports]

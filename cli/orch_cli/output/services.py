@@ -1,4 +1,4 @@
-"""Rows of service lists."""
+"""Formats the rows of service lists."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ SERVICES: Final = Listing(
 SERVICE_FILTERS: Final = ("id", "name", "label", "mode", "stack")
 
 
-def mode_word(service: Service) -> str:
-    """``replicated``, ``global``, ``replicated job`` or ``global job``."""
+def mode_name(service: Service) -> str:
+    """Returns ``replicated``, ``global``, ``replicated job`` or ``global job``."""
     return (service.spec.mode.WhichOneof("mode") or "replicated").replace("_", " ")
 
 
 def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
-    """``2/3``, with ``(max 1 per node)`` where there is such a limit; for a job ``1/1 (3/5 completed)``."""
+    """Formats the REPLICAS column: ``2/3``, ``2/3 (max 1 per node)``, or ``1/1 (3/5 completed)`` for a job."""
     running = sum(
         task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_RUNNING
         for task in tasks
@@ -49,7 +49,7 @@ def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
 
 
 def service_rows(services: Iterable[Service], tasks: Iterable[Task], *, no_trunc: bool = False) -> list[dict[str, str]]:
-    """Rows by name."""
+    """Returns a row for each service, sorted by name."""
     by_service: dict[str, list[Task]] = {}
     for task in tasks:
         by_service.setdefault(task.service_id, []).append(task)
@@ -57,7 +57,7 @@ def service_rows(services: Iterable[Service], tasks: Iterable[Task], *, no_trunc
         {
             "ID": short_id(service.id, full=no_trunc),
             "Name": service.spec.annotations.name,
-            "Mode": mode_word(service),
+            "Mode": mode_name(service),
             "Replicas": replicas_text(service, by_service.get(service.id, ())),
             "Image": service.spec.task.container.image.partition("@")[0],
             "Ports": format_ports(service.endpoint.ports or service.spec.endpoint.ports),

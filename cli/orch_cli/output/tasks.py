@@ -1,4 +1,4 @@
-"""Rows of task lists: names, states, errors, in docker's words."""
+"""Formats the rows of task lists, using Docker's terms."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from orch_cli.legacy_status import upgraded
-from orch_cli.output.listing import Listing, cut, natural_key, short_id
+from orch_cli.output.listing import Listing, natural_key, short_id, truncate
 from orch_cli.output.units import format_ago, format_duration
 from orch_model.modes import Slot, slot_of
 from orch_model.templates.placeholders import slot_name
@@ -27,12 +27,12 @@ TASKS: Final = Listing(
     ),
     quiet="ID",
 )
-ERROR_LENGTH: Final = 60  # docker cuts at 30, which hides most reasons
+ERROR_LENGTH: Final = 60  # Docker truncates at 30, which hides most reasons
 TASK_FILTERS: Final = ("id", "name", "node", "desired-state", "service", "label")
 
 
-def state_word(state: TaskState.ValueType) -> str:
-    """``running`` for TASK_STATE_RUNNING; for a number we do not know, the number."""
+def state_name(state: TaskState.ValueType) -> str:
+    """Returns a state's name, such as ``running``, or its number if the state is unknown."""
     try:
         return TaskState.Name(state).removeprefix("TASK_STATE_").lower()
     except ValueError:
@@ -40,12 +40,12 @@ def state_word(state: TaskState.ValueType) -> str:
 
 
 def task_name(task: Task) -> str:
-    """``shop_web.1``; tasks of global services carry their node's id instead of a slot."""
+    """Returns a name such as ``shop_web.1``. Tasks of global services have a node ID in place of the slot."""
     return slot_name(task)
 
 
-def is_out_of_sight(task: Task, node: Node | None) -> bool:
-    """Whether a task that has not ended is on a node that is not heard of: nobody can tell how it is."""
+def is_disconnected(task: Task, node: Node | None) -> bool:
+    """Returns whether an unfinished task is on a node that is down, so that its real state is unknown."""
     return (
         node is not None
         and node.status.state == NodeState.NODE_STATE_DOWN
@@ -54,19 +54,19 @@ def is_out_of_sight(task: Task, node: Node | None) -> bool:
 
 
 def current_state(task: Task, node: Node | None, now_ms: int) -> str:
-    """``Running 2 minutes ago``; of a task out of sight, since when it is that."""
-    if node is not None and is_out_of_sight(task, node):
+    """Formats the CURRENT STATE column, such as ``Running 2 minutes ago`` or ``Disconnected 5 seconds ago``."""
+    if node is not None and is_disconnected(task, node):
         return f"Disconnected {format_ago(node.status.since_unix_ms, now_ms)}".rstrip()
     paused = task.status.state == TaskState.TASK_STATE_RUNNING and upgraded(task.status).paused
-    word = f"{state_word(task.status.state).capitalize()}{' (paused)' if paused else ''}"
+    word = f"{state_name(task.status.state).capitalize()}{' (paused)' if paused else ''}"
     return f"{word} {format_ago(task.status.timestamp_unix_ms, now_ms)}".rstrip()
 
 
 def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
-    """Why a task is not well: its error, or why it waits; empty when there is nothing to say."""
+    """Returns a task's error, warning or reason for waiting. Empty if there is none."""
     status = task.status
-    if node is not None and is_out_of_sight(task, node):
-        seen = f"node down, last seen {state_word(status.state)}"
+    if node is not None and is_disconnected(task, node):
+        seen = f"node down, last seen {state_name(status.state)}"
         left_ms = node.status.since_unix_ms + task.spec.disconnect_grace_ms - now_ms
         if task.desired_state > TaskState.TASK_STATE_RUNNING or left_ms <= 0:
             return seen
@@ -82,16 +82,16 @@ def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:
     return failures
 
 
-def _why_again(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> str:
-    """How the tasks before a restarted one ended, until it runs."""
+def _restart_reason(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> str:
+    """Returns the failure that caused a restart, until the replacement task is running."""
     failed = failures.get((task.service_id, slot_of(task)))
     if failed is None or not task.restart_count or task.status.state >= TaskState.TASK_STATE_RUNNING:
         return ""
-    return f"{failed.status.error or state_word(failed.status.state)} ({task.restart_count} times in a row)"
+    return f"{failed.status.error or state_name(failed.status.state)} ({task.restart_count} times in a row)"
 
 
-def protocol_word(protocol: PortProtocol.ValueType) -> str:
-    """``tcp`` for PORT_PROTOCOL_TCP."""
+def protocol_name(protocol: PortProtocol.ValueType) -> str:
+    """Returns ``tcp`` for PORT_PROTOCOL_TCP."""
     return PortProtocol.Name(protocol).removeprefix("PORT_PROTOCOL_").lower().replace("unspecified", "tcp")
 
 
@@ -104,9 +104,9 @@ def task_rows(
     now_ms: int | None = None,
     earlier: Iterable[Task] = (),
 ) -> list[dict[str, str]]:
-    """Rows by service and slot; earlier tasks of a slot stand below its newest one.
+    """Returns rows sorted by service and slot, with the newest task of each slot first.
 
-    Of those that are not shown, ``earlier``, is told why the one that comes after them is started again.
+    Failures among the hidden ``earlier`` tasks are shown in the rows of their replacements.
     """
     failures = _last_failures(earlier)
     now_ms = now_ms if now_ms is not None else time.time_ns() // 1_000_000
@@ -125,19 +125,19 @@ def task_rows(
         name = task_name(task)
         node = nodes.get(task.node_id)
         node_name = node.description.hostname if node is not None and resolve else ""
-        error = task_reason(task, node, now_ms) or _why_again(task, failures)
-        shown = error if no_trunc else cut(error, ERROR_LENGTH)
+        error = task_reason(task, node, now_ms) or _restart_reason(task, failures)
+        shown = error if no_trunc else truncate(error, ERROR_LENGTH)
         rows.append(
             {
                 "ID": short_id(task.id, full=no_trunc),
                 "Name": f" \\_ {name}" if name == previous else name,
                 "Image": task.spec.container.image,
                 "Node": node_name or short_id(task.node_id, full=no_trunc or resolve),
-                "DesiredState": state_word(task.desired_state).capitalize(),
+                "DesiredState": state_name(task.desired_state).capitalize(),
                 "CurrentState": current_state(task, node, now_ms),
                 "Error": f'"{shown}"' if shown else "",
                 "Ports": ", ".join(
-                    f"{port.host_ip or '*'}:{port.published_port}->{port.target_port}/{protocol_word(port.protocol)}"
+                    f"{port.host_ip or '*'}:{port.published_port}->{port.target_port}/{protocol_name(port.protocol)}"
                     for port in task.status.ports
                     if port.mode == PUBLISH_MODE_HOST
                 ),
@@ -148,15 +148,15 @@ def task_rows(
 
 
 def format_ports(ports: Iterable[PortConfig]) -> str:
-    """The ports that every node answers at, as ``join_ports`` writes them."""
+    """Formats the ports that are published on every node."""
     return join_ports(port for port in ports if port.mode != PUBLISH_MODE_HOST)
 
 
 def join_ports(ports: Iterable[PortConfig]) -> str:
-    """Published ports as ``*:8080->80/tcp``; neighbours are joined: ``*:80-81->80-81/tcp``."""
+    """Formats ports as ``*:8080->80/tcp``, merging consecutive ones into ranges: ``*:80-81->80-81/tcp``."""
     groups: list[list[int | str]] = []
     for port in sorted(ports, key=lambda item: (item.host_ip, item.protocol, item.target_port, item.published_port)):
-        protocol, host = protocol_word(port.protocol), port.host_ip or "*"
+        protocol, host = protocol_name(port.protocol), port.host_ip or "*"
         last = groups[-1] if groups else None
         if (
             last is not None

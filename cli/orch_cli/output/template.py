@@ -1,4 +1,4 @@
-"""The part of docker's ``--format`` that orch understands: ``table``, ``json``, and templates of ``{{.Field}}``."""
+"""The supported subset of Docker's ``--format`` templates: ``{{.Field}}`` and ``{{json .}}``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ JSON: Final = "json ."
 
 
 class Template:
-    """A parsed template: text and fields in turn."""
+    """A template, parsed into alternating text and fields."""
 
     def __init__(self, text: str, fields: Collection[str]) -> None:
         for escape, character in _ESCAPES.items():
@@ -29,15 +29,15 @@ class Template:
             position = match.end()
         rest = text[position:]
         if "{{" in rest or "}}" in rest:
-            raise UsageError(f"cannot read the format {text!r}", "braces do not match", "write {{.Name}}")
+            raise UsageError(f"invalid format {text!r}", "braces do not match", "use {{.Name}}")
         self.parts.append((False, rest))
 
     def fields(self) -> list[str]:
-        """The fields in their order."""
+        """Returns the field names in order."""
         return [value for is_field, value in self.parts if is_field]
 
     def render(self, row: dict[str, str], as_json: str = "") -> str:
-        """The text for one row."""
+        """Renders one row."""
         return "".join(
             (as_json if value == JSON else row[value]) if is_field else value for is_field, value in self.parts
         )
@@ -49,8 +49,8 @@ def _field(expression: str, fields: Collection[str]) -> str:
     match = _FIELD.fullmatch(expression)
     if match is None:
         raise UsageError(
-            f"cannot read the format {{{{{expression}}}}}",
-            "orch knows fields such as {{.Name}}, and {{json .}}, not the whole of Go's templates",
+            f"unsupported format {{{{{expression}}}}}",
+            "only fields such as {{.Name}} and {{json .}} are supported, not full Go templates",
             "use --format json and a tool such as jq",
         )
     name = match.group(1)

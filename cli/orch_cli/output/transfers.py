@@ -7,7 +7,7 @@ import time
 from typing import Final, TextIO
 
 from orch_cli.output.escaping import redraw
-from orch_cli.output.listing import cut
+from orch_cli.output.listing import truncate
 from orch_cli.output.units import format_elapsed
 from orch_proto.node_pb2 import ImageTransfer
 
@@ -52,7 +52,7 @@ class TransferDisplay:
         self._logged: dict[str, tuple[object, float]] = {}
 
     def message(self, text: str) -> None:
-        """Prints a line that stays."""
+        """Prints a permanent line."""
         self._write(text.rstrip("\n") + "\n")
 
     def update(self, transfer: ImageTransfer, node: str = "") -> None:
@@ -80,6 +80,6 @@ class TransferDisplay:
         width = max(shutil.get_terminal_size().columns - 1, 20)
         if self._drawn:
             redraw(self._stream, self._drawn, ())
-        self._stream.write(text + "".join(f"{cut(line, width)}\n" for line in self._lines.values()))
+        self._stream.write(text + "".join(f"{truncate(line, width)}\n" for line in self._lines.values()))
         self._stream.flush()
         self._drawn = len(self._lines)

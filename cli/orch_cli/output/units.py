@@ -1,4 +1,4 @@
-"""Times and sizes for people, in docker's words."""
+"""Formats times and sizes as Docker does."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ _DAY: Final = 86_400
 
 
 def format_duration(seconds: float) -> str:
-    """A span in words, one unit only: ``5 seconds``, ``About a minute``, ``3 hours``.
+    """Formats a duration in a single unit: ``5 seconds``, ``About a minute``, ``3 hours``.
 
-    Args:
-        seconds: the span; a negative one (clocks differ) counts as nothing.
+    A negative duration, caused by clock skew, is treated as zero.
     """
     whole = int(seconds)
     if whole < 1:
@@ -35,12 +34,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_ago(unix_ms: int, now_ms: int | None = None) -> str:
-    """``3 minutes ago``; empty for no time.
-
-    Args:
-        unix_ms: the time, 0 for none.
-        now_ms: the present, for tests.
-    """
+    """Formats a time relative to ``now_ms``, such as ``3 minutes ago``. Returns an empty string for 0."""
     if not unix_ms:
         return ""
     now_ms = now_ms if now_ms is not None else time.time_ns() // 1_000_000
@@ -48,12 +42,12 @@ def format_ago(unix_ms: int, now_ms: int | None = None) -> str:
 
 
 def format_time(unix_ms: int) -> str:
-    """A time in UTC with seconds; empty for none."""
+    """Formats a time as RFC 3339 in UTC. Returns an empty string for 0."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms / 1000)) if unix_ms else ""
 
 
 def format_size(size_bytes: int) -> str:
-    """A size in powers of 1000 with about three digits, as ``image ls`` shows it: ``1.23MB``."""
+    """Formats a size in decimal units with three significant digits, such as ``1.23MB``."""
     value = float(size_bytes)
     for unit in ("B", "kB", "MB", "GB", "TB"):
         if value < 1000 or unit == "TB":
@@ -63,7 +57,7 @@ def format_size(size_bytes: int) -> str:
 
 
 def format_memory(size_bytes: int) -> str:
-    """A size in powers of 1024: ``64MiB``, ``1.5GiB``."""
+    """Formats a size in binary units, such as ``64MiB`` or ``1.5GiB``."""
     value = float(size_bytes)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if value < 1024:
@@ -73,7 +67,7 @@ def format_memory(size_bytes: int) -> str:
 
 
 def format_elapsed(seconds: float) -> str:
-    """A short span for progress: ``0.4s``, ``12s``, ``2m05s``."""
+    """Formats a duration compactly: ``0.4s``, ``12s``, ``2m05s``."""
     if seconds < 10:
         return f"{seconds:.1f}s"
     if seconds < 60:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 
-from orch_cli.build.request import IMAGE, Build, is_remote
 from orch_compose.project import Project
 from orch_compose.service.container import read_hosts, read_ulimits
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.short_forms import check_reference
 from orch_compose.syntax.view import MappingView
+from orch_model.build.spec import IMAGE, Build, is_remote
 
 
 def read_build(view: MappingView, image: str, root: MappingView, project: Project) -> Build | None:

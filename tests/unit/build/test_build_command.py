@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.build.options import configure, read_quickly
-from orch_cli.build.request import Build
+from orch_cli.build.options import configure, parse_fast
+from orch_cli.build.request import encode_request
 from orch_cli.commands.image import build as command
-from orch_cli.deploy.build import in_order
+from orch_cli.deploy.build import sort_builds
 from orch_cli.errors import CliError, UsageError
+from orch_model.build.spec import Build
 from unit.compose.loading import load, problems
 
 
@@ -19,10 +20,10 @@ def wish(*words: str) -> Build:
     parser = argparse.ArgumentParser()
     configure(parser)
     parsed = parser.parse_intermixed_args(words)
-    quick = read_quickly(words)
+    quick = parse_fast(words)
     assert quick is not None
     assert {name: getattr(quick, name) for name in vars(parsed)} == vars(parsed)
-    return command.wish(quick)
+    return command.build_spec(quick)
 
 
 def test_without_a_path_the_current_folder_is_built(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,7 +46,7 @@ def test_without_a_path_the_current_folder_is_built(tmp_path: Path, monkeypatch:
 )
 def test_what_is_not_plain_is_left_to_argparse(words: str) -> None:
     """Help, mistakes and rare forms are not read quickly, so that argparse has its say."""
-    assert read_quickly(words.split()) is None
+    assert parse_fast(words.split()) is None
 
 
 def test_a_dockerfile_may_lie_outside_and_be_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,18 +60,18 @@ def test_a_dockerfile_may_lie_outside_and_be_standard_input(tmp_path: Path, monk
         "context/in/Dockerfile": ("in/Dockerfile", "FROM two\n"),
         "in/Dockerfile": ("in/Dockerfile", "FROM two\n"),
     }.items():
-        sent = wish("context", "-f", path).wish(progress=False)
+        sent = encode_request(wish("context", "-f", path), progress=False)
         assert (sent["file"], sent["dockerfile"]) == told
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"FROM other\n")))
-    assert wish("context", "-f", "-").wish(progress=False)["dockerfile"] == "FROM other\n"
+    assert encode_request(wish("context", "-f", "-"), progress=False)["dockerfile"] == "FROM other\n"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"FROM alone\n")))
     alone = wish("-")
-    assert (alone.context, alone.wish(progress=False)["dockerfile"]) == ("", "FROM alone\n")
+    assert (alone.context, encode_request(alone, progress=False)["dockerfile"]) == ("", "FROM alone\n")
     with pytest.raises(UsageError):
         wish("-", "-f", "Dockerfile")
     for missing in ("none", "context"):
         with pytest.raises(CliError):
-            wish("context", "-f", missing).wish(progress=False)
+            encode_request(wish("context", "-f", missing), progress=False)
 
 
 def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,7 +174,7 @@ secrets: {one: {environment: TOKEN}}
 def test_a_build_comes_after_those_that_it_uses() -> None:
     """Of services' builds those come first whose images others name by additional_contexts; a circle is no hang."""
     wanted = [Build("/", image=name, named={"x": f"docker-image://{uses}"}) for name, uses in ("ab", "bc", "cd", "ee")]
-    assert [build.image for build in in_order(wanted)] == ["c", "b", "a", "e"]
+    assert [build.image for build in sort_builds(wanted)] == ["c", "b", "a", "e"]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from orch_cli.build.inputs import local_inputs
-from orch_cli.build.request import Build
+from orch_cli.build.request import encode_request
 from orch_cli.errors import CliError
+from orch_model.build.spec import Build
 from unit.compose.loading import load
 
 
@@ -30,7 +31,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
     url = f"{serving_git}/.git"
     build = build_of(f"{{context: '{url}#v1:app', dockerfile: Other, additional_contexts: {{all: '{url}'}}}}")
     with local_inputs(build) as local:
-        assert local.wish(progress=False)["dockerfile"] == "FROM scratch\n"
+        assert encode_request(local, progress=False)["dockerfile"] == "FROM scratch\n"
         assert sorted(path.name for path in Path(local.folders["all"]).iterdir()) == ["Dockerfile", "app", "out"]
     assert not Path(local.context).exists()
     for fragment, message in {"#none": "git says", "#v1:out": "out is not in", "": "Dockerfile is not in"}.items():

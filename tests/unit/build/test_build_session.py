@@ -13,8 +13,7 @@ import pytest
 from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_session import BuildEnvironment
 from orch_cli.build import client
-from orch_cli.build.listing import list_folder, read_ignore_rules
-from orch_cli.build.request import Build
+from orch_cli.build.listing import list_directory, read_ignore_rules
 from orch_cli.errors import CliError
 from orch_images.build.contexts import BuildContextStore, folder_key
 from orch_images.build_errors import BuildError
@@ -23,6 +22,7 @@ from orch_images.layers.merged import MergedTree
 from orch_images.store import ImageStore
 from orch_model.build import session as protocol
 from orch_model.build.session import BuildSession, SessionBroken
+from orch_model.build.spec import Build
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")]
 
@@ -100,7 +100,7 @@ class Node:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     """A node without images; every file counts as old enough to be known again."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("orch_cli.build.listing._TOO_NEW_NS", -(10**12))
+    monkeypatch.setattr("orch_cli.build.listing._RECENT_CHANGE_NS", -(10**12))
     return Node(tmp_path)
 
 
@@ -131,7 +131,7 @@ def test_only_what_has_changed_is_sent_again(node: Node) -> None:
 
 def test_a_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file may change twice within one tick of the clock: while it is that new, its times prove nothing."""
-    monkeypatch.setattr("orch_cli.build.listing._TOO_NEW_NS", 10**12)
+    monkeypatch.setattr("orch_cli.build.listing._RECENT_CHANGE_NS", 10**12)
     node.write(a="A")
     node.build(ALL)
     node.build(ALL)
@@ -166,7 +166,7 @@ def test_dockerignore_leaves_out(node: Node) -> None:
     (node.folder / "my").write_text(ALL)
     (node.folder / "my.dockerignore").write_text("*\n!log\n")
     rules = read_ignore_rules(str(node.folder), str(node.folder / "my"))
-    assert [entry[0] for entry in list_folder(str(node.folder), rules)] == ["log"]
+    assert [entry[0] for entry in list_directory(str(node.folder), rules)] == ["log"]
     (node.folder / "my.dockerignore").write_text("[\n")
     with pytest.raises(CliError, match=r"my\.dockerignore"):
         read_ignore_rules(str(node.folder), str(node.folder / "my"))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.build.listing import list_folder
+from orch_cli.build.listing import list_directory
 from orch_cli.build.used_paths import UsedPaths, copied_patterns
 
 
@@ -41,6 +41,6 @@ def test_matches_are_listed_with_their_links_and_contents(tmp_path: Path) -> Non
     for name, target in {"lib": "/real", "real/a.so": "../../real/a.so.1", "out": "/etc"}.items():
         (tmp_path / name).symlink_to(target)
     folder = str(tmp_path)
-    listed = {entry[0] for entry in list_folder(folder, None, UsedPaths(folder, ["lib/*.so", "/tree/", "out/*"]))}
+    listed = {entry[0] for entry in list_directory(folder, None, UsedPaths(folder, ["lib/*.so", "/tree/", "out/*"]))}
     assert listed == {"lib", "out", "real", "real/a.so", "real/a.so.1", "tree", "tree/deep", "tree/deep/file"}
-    assert len(list_folder(folder, None, UsedPaths(folder, ["."]))) == len(list_folder(folder, None))
+    assert len(list_directory(folder, None, UsedPaths(folder, ["."]))) == len(list_directory(folder, None))

@@ -1,4 +1,4 @@
-"""A Control server that answers from a dictionary: a real server on a real socket, without a cluster behind it."""
+"""An in-memory Control service, served over a real socket."""
 
 # ruff: noqa: N802, ARG002 - the names and parameters are gRPC's
 
@@ -43,7 +43,7 @@ _FIELDS = {
 
 
 def wrap(kind: int, item: Message) -> Object:
-    """An object in its envelope."""
+    """Wraps a message in an `Object`."""
     wrapper = Object()
     getattr(wrapper, _FIELDS[kind]).CopyFrom(item)  # type: ignore[index] # the kinds above
     return wrapper
@@ -51,36 +51,36 @@ def wrap(kind: int, item: Message) -> Object:
 
 @dataclass
 class FakeControl(ControlServicer):
-    """Keeps objects by kind and id; ``behave`` moves tasks on after an apply."""
+    """A Control service that stores objects by kind and ID. ``on_apply`` advances the tasks after each apply."""
 
     objects: dict[int, dict[str, Any]] = field(default_factory=lambda: {kind: {} for kind in _FIELDS})
     images: set[str] = field(default_factory=set)
     watchers: list[asyncio.Queue[control.WatchEvent]] = field(default_factory=list)
-    behave: Callable[[FakeControl], AsyncIterator[None]] | None = None
+    on_apply: Callable[[FakeControl], AsyncIterator[None]] | None = None
     refuse: str = ""
     built: list[dict[str, Any]] = field(default_factory=list)
     applied: list[control.ApplyStackRequest] = field(default_factory=list)
     running: set[asyncio.Task[None]] = field(default_factory=set)
 
     def put(self, kind: int, item: Any) -> None:
-        """Stores an object and tells the watchers."""
+        """Stores an object and notifies the watchers."""
         new = item.id not in self.objects[kind]
         copied = type(item)()
         copied.CopyFrom(item)
         self.objects[kind][item.id] = copied
         action = control.WATCH_ACTION_CREATED if new else control.WATCH_ACTION_UPDATED
-        self.tell(action, wrap(kind, item))
+        self.notify(action, wrap(kind, item))
 
     def drop(self, kind: int, identifier: str) -> None:
-        """Removes an object and tells the watchers."""
-        self.tell(control.WATCH_ACTION_REMOVED, wrap(kind, self.objects[kind].pop(identifier)))
+        """Removes an object and notifies the watchers."""
+        self.notify(control.WATCH_ACTION_REMOVED, wrap(kind, self.objects[kind].pop(identifier)))
 
-    def tell(self, action: control.WatchAction.ValueType, item: Object) -> None:
+    def notify(self, action: control.WatchAction.ValueType, item: Object) -> None:
         for queue in self.watchers:
             queue.put_nowait(control.WatchEvent(action=action, object=item))
 
     def set_task(self, service: Service, slot: int, state: TaskState.ValueType, **status: Any) -> Task:
-        """Makes or moves the task of a slot."""
+        """Creates or updates the task in a slot."""
         task = Task(
             id=f"task{slot}{service.id}",
             service_id=service.id,
@@ -120,8 +120,8 @@ class FakeControl(ControlServicer):
                     change=control.CHANGE_KIND_CREATE, kind=OBJECT_KIND_SERVICE, name=spec.annotations.name
                 )
             )
-        if self.behave is not None:
-            task = asyncio.create_task(self._run(self.behave(self)))
+        if self.on_apply is not None:
+            task = asyncio.create_task(self._run(self.on_apply(self)))
             self.running.add(task)
             task.add_done_callback(self.running.discard)
         return control.ApplyStackResponse(stack_id="stack1", version=1, changes=changes)
@@ -207,16 +207,16 @@ class FakeControl(ControlServicer):
 
         def build() -> None:
             session = BuildSession(node)
-            wish = session.expect(build_session.REQUEST)
-            self.built.append(wish)
-            self.images |= set(wish["names"])
+            build_request = session.expect(build_session.REQUEST)
+            self.built.append(build_request)
+            self.images |= set(build_request["names"])
             session.send_json(build_session.EVENT, ["begun", 1, "[1/1] FROM scratch", 0])
             session.send_json(build_session.RESULT, {"id": "sha256:1"})
             node.close()
 
         async for request in requests:
             if request.HasField("start"):
-                if not request.start.call.HasField("image_build"):  # a delivery, which has nothing to say
+                if not request.start.call.HasField("image_build"):  # an image delivery produces no output
                     break
                 building = asyncio.create_task(asyncio.to_thread(build))
             else:
@@ -233,9 +233,9 @@ class FakeControl(ControlServicer):
 
 
 @asynccontextmanager
-async def serving(folder: Path, fake: FakeControl) -> AsyncIterator[str]:
-    """Serves ``fake`` on a socket in ``folder``; gives the address for ``--host``."""
-    path = folder / "manager.sock"
+async def serving(directory: Path, fake: FakeControl) -> AsyncIterator[str]:
+    """Serves ``fake`` on a socket in ``directory`` and yields the address for ``--host``."""
+    path = directory / "manager.sock"
     server = new_server()
     add_ControlServicer_to_server(fake, server)
     await start_on_unix_socket(server, path)
@@ -249,16 +249,16 @@ async def serving(folder: Path, fake: FakeControl) -> AsyncIterator[str]:
 
 
 @dataclass(frozen=True)
-class Ran:
-    """What a command did."""
+class CliResult:
+    """The exit status and output of a command."""
 
     status: int
     out: str
     err: str
 
 
-async def orch(*arguments: str) -> Ran:
-    """Runs a command in this loop."""
+async def orch(*arguments: str) -> CliResult:
+    """Runs a command on the current event loop."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
     with redirect_stdout(out), redirect_stderr(err):
         try:
@@ -266,10 +266,10 @@ async def orch(*arguments: str) -> Ran:
             status = result if isinstance(result, int) else await result
         except Exception as error:
             status = main.report(error)
-    return Ran(status, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
+    return CliResult(status, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
 
 
 def spec_of(fake: FakeControl) -> StackSpec:
-    """The stack that was applied last."""
+    """Returns the most recently applied stack."""
     spec: StackSpec = fake.applied[-1].spec
     return spec

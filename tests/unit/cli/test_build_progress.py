@@ -1,4 +1,4 @@
-"""How a build's progress looks, on a terminal and elsewhere."""
+"""Build progress on a terminal and in logs."""
 
 import io
 import re
@@ -19,7 +19,7 @@ EVENTS: list[list[object]] = [
 
 
 def test_a_terminal_shows_each_step_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last drawing has one line for each step with mark and seconds, and what the failed one said last."""
+    """The final frame shows each step with its status and duration, then the output of the failed step."""
     monkeypatch.setenv("COLUMNS", "41")
     stream = io.StringIO()
     progress = TerminalBuildProgress(stream)
@@ -38,15 +38,15 @@ def test_a_terminal_shows_each_step_once(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "\x1b[2J" not in stream.getvalue()
 
 
-def test_a_build_that_was_refused_draws_nothing() -> None:
-    """An error before the first event stands alone on the terminal."""
+def test_rejected_build_draws_nothing() -> None:
+    """Nothing is drawn if the build fails before its first event."""
     stream = io.StringIO()
     TerminalBuildProgress(stream).close()
     assert not stream.getvalue()
 
 
-def test_elsewhere_each_event_is_a_line() -> None:
-    """Without a terminal the lines are those of BuildKit's plain progress."""
+def test_plain_progress_prints_one_line_per_event() -> None:
+    """Without a terminal, the output matches BuildKit's plain progress."""
     assert [plain_line(event) for event in (*EVENTS[:4], *EVENTS[-2:])] == [
         "#1 [1/3] FROM base",
         "#1 CACHED",

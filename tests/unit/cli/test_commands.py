@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from orch_cli.command_table import GROUPS
 from orch_cli.deploy import wait
+from orch_cli.dispatch import parse
 from orch_proto.types_pb2 import TaskState, UpdateState
-from unit.cli.fake_control import FakeControl, Ran, orch, serving, spec_of
+from unit.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of
 
 STACK = "name: shop\nservices:\n  web: {image: 'web:1', deploy: {replicas: 2}}\n  db: {image: 'db:1'}\n"
 RUNNING = TaskState.TASK_STATE_RUNNING
@@ -41,49 +43,51 @@ async def one_crashes(fake: FakeControl) -> AsyncIterator[None]:
     yield
 
 
-def run(folder: Path, fake: FakeControl, *arguments: str, text: str = STACK) -> Ran:
-    """Runs a command against ``fake`` with a stack file in ``folder``."""
-    (folder / "stack.yml").write_text(text)
+def run(directory: Path, fake: FakeControl, *arguments: str, text: str = STACK) -> CliResult:
+    """Runs a command against ``fake`` with a stack file in ``directory``."""
+    (directory / "stack.yml").write_text(text)
 
-    async def go() -> Ran:
-        async with serving(folder, fake) as host:
-            return await orch("--host", host, *(item.replace("FILE", str(folder / "stack.yml")) for item in arguments))
+    async def scenario() -> CliResult:
+        async with serving(directory, fake) as host:
+            return await orch(
+                "--host", host, *(item.replace("FILE", str(directory / "stack.yml")) for item in arguments)
+            )
 
-    return asyncio.run(go())
+    return asyncio.run(scenario())
 
 
-def test_deploy_waits_until_all_runs(tmp_path: Path) -> None:
-    """A deploy ends with status 0 once every service has its tasks, and tells what it did."""
-    ran = run(tmp_path, FakeControl(behave=all_run), "deploy", "FILE", "--timeout", "20s")
-    assert ran.status == 0, ran.err
-    assert "Creating service shop_db\nCreating service shop_web\n" in ran.out
-    assert "web       2        2         0          converged" in ran.out
-    assert "web 2/2 running" in ran.err
+def test_deploy_waits_for_all_tasks(tmp_path: Path) -> None:
+    """A deploy reports its changes and exits with status 0 once all tasks are running."""
+    result = run(tmp_path, FakeControl(on_apply=all_run), "deploy", "FILE", "--timeout", "20s")
+    assert result.status == 0, result.err
+    assert "Creating service shop_db\nCreating service shop_web\n" in result.out
+    assert "web       2        2         0          converged" in result.out
+    assert "web 2/2 running" in result.err
 
 
 def test_detached_deploy_does_not_wait(tmp_path: Path) -> None:
-    """With --detach the command ends once the stack is applied."""
-    ran = run(tmp_path, FakeControl(), "stack", "deploy", "-c", "FILE", "-d", "other")
-    assert ran.status == 0
-    assert "Creating service other_web" in ran.out
+    """With --detach, the command exits as soon as the stack is applied."""
+    result = run(tmp_path, FakeControl(), "stack", "deploy", "-c", "FILE", "-d", "other")
+    assert result.status == 0
+    assert "Creating service other_web" in result.out
 
 
 def test_a_deploy_that_takes_too_long_has_status_2(tmp_path: Path) -> None:
-    """When the time is over the status is 2, and the reason and the failed task's output are shown."""
-    ran = run(tmp_path, FakeControl(behave=one_crashes), "deploy", "FILE", "--timeout", "300ms")
-    assert ran.status == 2
-    assert "db.1 failed: task: non-zero exit (3)" in ran.err
-    assert "out of cheese" in ran.err
-    assert "orch stack ps shop" in ran.err
+    """A timeout gives status 2 and shows the reason and the failed task's output."""
+    result = run(tmp_path, FakeControl(on_apply=one_crashes), "deploy", "FILE", "--timeout", "300ms")
+    assert result.status == 2
+    assert "db.1 failed: task: non-zero exit (3)" in result.err
+    assert "out of cheese" in result.err
+    assert "orch stack ps shop" in result.err
 
 
 def test_a_stack_that_does_not_fit_has_status_4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When all that is missing waits for a node, the status is 4 with the scheduler's explanation."""
+    """If no node can run the missing tasks, the status is 4 and the scheduler's reason is shown."""
     monkeypatch.setattr(wait, "SETTLE_S", 0.1)
-    ran = run(tmp_path, FakeControl(behave=nothing_fits), "deploy", "FILE", "--timeout", "20s")
-    assert ran.status == 4
-    assert "cannot be placed" in ran.err
-    assert "insufficient memory on 1 node" in ran.err
+    result = run(tmp_path, FakeControl(on_apply=nothing_fits), "deploy", "FILE", "--timeout", "20s")
+    assert result.status == 4
+    assert "cannot be placed" in result.err
+    assert "insufficient memory on 1 node" in result.err
 
 
 def test_a_rolled_back_update_has_status_3(tmp_path: Path) -> None:
@@ -98,51 +102,52 @@ def test_a_rolled_back_update_has_status_3(tmp_path: Path) -> None:
             fake.put(4, service)
             yield
 
-    ran = run(tmp_path, FakeControl(behave=rolled_back), "deploy", "FILE", "--timeout", "20s")
-    assert ran.status == 3
-    assert "rolled back: 1 of 1 slots failed" in ran.err
+    result = run(tmp_path, FakeControl(on_apply=rolled_back), "deploy", "FILE", "--timeout", "20s")
+    assert result.status == 3
+    assert "rolled back: 1 of 1 slots failed" in result.err
 
 
-def test_a_refusal_is_told_in_three_parts(tmp_path: Path) -> None:
-    """What the manager refuses is told as what, why and what to do, with status 1."""
-    ran = run(tmp_path, FakeControl(refuse="port 80/tcp is published by service blog_web"), "deploy", "FILE")
-    assert ran.status == 1
+def test_manager_error_includes_reason_and_advice(tmp_path: Path) -> None:
+    """A manager's error is printed with its reason and advice, and gives status 1."""
+    result = run(tmp_path, FakeControl(refuse="port 80/tcp is published by service blog_web"), "deploy", "FILE")
+    assert result.status == 1
     assert (
-        ran.err == "orch: cannot deploy stack shop: port 80/tcp is published by service blog_web\n      do something\n"
+        result.err
+        == "orch: cannot deploy stack shop: port 80/tcp is published by service blog_web\n      do something\n"
     )
 
 
-def test_a_file_with_problems_reaches_nobody(tmp_path: Path) -> None:
-    """Problems in the file are told with their lines before anybody is called."""
+def test_invalid_file_is_not_sent(tmp_path: Path) -> None:
+    """Problems in the stack file are reported with line numbers before any call is made."""
     fake = FakeControl()
-    ran = run(tmp_path, fake, "deploy", "FILE", text="services:\n  web: {image: x, foo: 1}\n")
-    assert ran.status == 1
-    assert "stack.yml:2: services.web.foo: the key is unknown" in ran.err
+    result = run(tmp_path, fake, "deploy", "FILE", text="services:\n  web: {image: x, foo: 1}\n")
+    assert result.status == 1
+    assert "stack.yml:2: services.web.foo: the key is unknown" in result.err
     assert not fake.applied
 
 
 def test_images_are_built_when_no_node_has_them(tmp_path: Path) -> None:
-    """A missing image is built from its context before the stack is applied; one that is there is not."""
+    """A missing image is built before the stack is applied. An existing image is not rebuilt."""
     (tmp_path / "Dockerfile").write_text("FROM scratch\n")
     (tmp_path / "keep").write_text("k")
     (tmp_path / "drop").write_text("d")
     (tmp_path / ".dockerignore").write_text("drop\n*.sock\nstack.yml\n")
     text = "name: shop\nservices: {a: {build: .}, b: {image: 'there:1', build: .}}\n"
-    fake = FakeControl(images={"there:1"}, behave=all_run)
-    ran = run(tmp_path, fake, "deploy", "FILE", "--timeout", "20s", text=text)
-    assert ran.status == 0, ran.err
-    assert "Building shop_a:latest" in ran.err
-    assert "Building there:1" not in ran.err
+    fake = FakeControl(images={"there:1"}, on_apply=all_run)
+    result = run(tmp_path, fake, "deploy", "FILE", "--timeout", "20s", text=text)
+    assert result.status == 0, result.err
+    assert "Building shop_a:latest" in result.err
+    assert "Building there:1" not in result.err
     assert [entry[0] for entry in fake.built[0]["context"]["entries"]] == [".dockerignore", "Dockerfile", "keep"]
     assert spec_of(fake).services[0].task.container.image == "shop_a:latest"
 
 
 def test_lists_and_removal(tmp_path: Path) -> None:
-    """What was deployed is listed in docker's columns, and gone after rm."""
-    fake = FakeControl(behave=all_run)
+    """Deployed objects are listed with Docker's columns and disappear after rm."""
+    fake = FakeControl(on_apply=all_run)
     (tmp_path / "stack.yml").write_text(STACK)
 
-    async def go() -> list[Ran]:
+    async def scenario() -> list[CliResult]:
         async with serving(tmp_path, fake) as host:
             results = [await orch("--host", host, "deploy", str(tmp_path / "stack.yml"), "-q")]
             for words in (
@@ -159,7 +164,7 @@ def test_lists_and_removal(tmp_path: Path) -> None:
                 results.append(await orch("--host", host, *words.split()))  # noqa: PERF401 - one after the other
             return results
 
-    deployed, stacks, tasks, services, formatted, quiet, nodes, removed, again, none = asyncio.run(go())
+    deployed, stacks, tasks, services, formatted, quiet, nodes, removed, again, none = asyncio.run(scenario())
     assert deployed.status == 0
     assert stacks.out == "NAME   SERVICES\nshop   2\n"
     assert tasks.out.splitlines()[0].split("  ")[0] == "ID"
@@ -173,17 +178,17 @@ def test_lists_and_removal(tmp_path: Path) -> None:
     assert none.status == 1
 
 
-def test_an_empty_list_is_its_header(tmp_path: Path) -> None:
-    """A list without objects prints the header alone."""
+def test_empty_list_prints_header(tmp_path: Path) -> None:
+    """An empty list prints only its header."""
     assert run(tmp_path, FakeControl(), "stack", "ls").out == "NAME   SERVICES\n"
 
 
-def test_plan_tells_changes_by_its_status(tmp_path: Path) -> None:
-    """A plan with changes has status 1 and shows fields and placement; one that cannot be made has 255."""
-    ran = run(tmp_path, FakeControl(), "plan", "FILE")
-    assert ran.status == 1
-    assert "task.container.image: web:1 -> web:2  (restarts tasks)" in ran.out
-    assert "insufficient memory on 1 node" in ran.out
+def test_plan_exit_status(tmp_path: Path) -> None:
+    """A plan with changes shows fields and placement and gives status 1. A failed plan gives 255."""
+    result = run(tmp_path, FakeControl(), "plan", "FILE")
+    assert result.status == 1
+    assert "task.container.image: web:1 -> web:2  (restarts tasks)" in result.out
+    assert "insufficient memory on 1 node" in result.out
     assert run(tmp_path, FakeControl(), "plan", "FILE", text="services: {a: {}}").status == 255
 
 
@@ -194,7 +199,7 @@ def test_logs_carry_their_source(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "status", "told"),
+    ("words", "status", "reported"),
     [
         (["stak"], 1, 'did you mean "stack"?'),
         (["stack", "lss"], 1, "unknown"),
@@ -204,15 +209,15 @@ def test_logs_carry_their_source(tmp_path: Path) -> None:
         (["--host", "unix:///nowhere/manager.sock", "stack", "ls"], 1, "cannot reach the manager: there is no socket"),
         (["service", "scale", "web"], 1, "SERVICE=REPLICAS"),
         (["deploy", "/nowhere.yml"], 1, "cannot read /nowhere.yml"),
-        (["logs", "x", "--since", "yesterday"], 1, "cannot read the time"),
+        (["logs", "x", "--since", "yesterday"], 1, "invalid time"),
     ],
 )
-def test_wrong_command_lines_say_what_to_do(words: list[str], status: int, told: str) -> None:
-    """Every wrong command line ends with a message and docker's status, never a traceback."""
-    ran = asyncio.run(orch(*words))
-    assert ran.status == status
-    assert told in ran.err
-    assert "Traceback" not in ran.err
+def test_usage_errors_include_advice(words: list[str], status: int, reported: str) -> None:
+    """Invalid arguments give a message and Docker's exit status, never a traceback."""
+    result = asyncio.run(orch(*words))
+    assert result.status == status
+    assert reported in result.err
+    assert "Traceback" not in result.err
 
 
 def test_the_installed_command_checks_a_file_without_grpc(tmp_path: Path) -> None:
@@ -229,12 +234,10 @@ def test_the_installed_command_checks_a_file_without_grpc(tmp_path: Path) -> Non
 
 
 def test_every_command_has_help(capsys: pytest.CaptureFixture[str]) -> None:
-    """Each command that the help names exists, and explains its own arguments."""
-    from orch_cli import verbs  # noqa: PLC0415 - the table under test
-
-    for noun, group in verbs.NOUNS.items():
-        for verb in group.verbs:
+    """Every command in the table has a handler and a help text."""
+    for noun, group in GROUPS.items():
+        for verb in group.commands:
             with pytest.raises(SystemExit) as end:
-                verbs.parse(noun, verb, ["--help"], "")
+                parse(noun, verb, ["--help"], "")
             assert end.value.code == 0
             assert f"orch {noun} {verb}" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""What the commands about one running task decide without a cluster."""
+"""The client-side logic of exec, attach, cp and stats."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.commands.task.copy import CopyLocation, parse_place
+from orch_cli.commands.task.copy import CopyLocation, parse_location
 from orch_cli.commands.task.stats import cpu_percent, stats_rows
-from orch_cli.containers.archive import Unpacker, is_folder, pack, source_name
+from orch_cli.containers.archive import Unpacker, is_local_directory, pack, source_name
 from orch_cli.containers.keys import DetachKeys, parse_keys
+from orch_cli.dispatch import parse
 from orch_cli.errors import CliError, UsageError
-from orch_cli.verbs import parse
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
 
 # ---- keys ------------------------------------------------------------------------------------------------------------
 
 
-def test_detach_keys_are_dockers() -> None:
-    """Keys are letters and ctrl-LETTER with commas between; another word is refused with what may be written."""
+def test_detach_key_notation() -> None:
+    """Detach keys use Docker's notation. The error for an invalid key lists the valid ones."""
     assert parse_keys("ctrl-p,ctrl-q") == b"\x10\x11"
     assert parse_keys("a,ctrl-@,ctrl-]") == b"a\x00\x1d"
     assert parse_keys("") == b""
@@ -31,8 +31,8 @@ def test_detach_keys_are_dockers() -> None:
 
 
 @pytest.mark.parametrize("cuts", [[b"ab\x10\x11cd"], [b"ab\x10", b"\x11cd"], [b"a", b"b", b"\x10", b"\x11"]])
-def test_detach_keys_are_found_over_any_reads(cuts: list[bytes]) -> None:
-    """The row of keys ends the session however the terminal cuts it; what came before it is sent."""
+def test_detach_keys_span_reads(cuts: list[bytes]) -> None:
+    """The sequence is detected however it is split across reads, and the input before it is forwarded."""
     keys = DetachKeys(b"\x10\x11")
     sent = b""
     for typed in cuts:
@@ -44,15 +44,15 @@ def test_detach_keys_are_found_over_any_reads(cuts: list[bytes]) -> None:
     assert sent == b"ab"
 
 
-def test_a_beginning_of_the_keys_is_not_lost() -> None:
-    """Ctrl-P alone goes to the program as soon as the next key shows that it was not meant."""
+def test_partial_detach_sequence_is_forwarded() -> None:
+    """Ctrl-P is forwarded as soon as the next key rules out the detach sequence."""
     keys = DetachKeys(b"\x10\x11")
     assert keys.feed(b"\x10") == (b"", False)
     assert keys.feed(b"x") == (b"\x10x", False)
 
 
-def test_options_after_the_task_are_the_commands() -> None:
-    """`orch exec -t web ls -l` hands -l to ls, and reads -t itself."""
+def test_exec_passes_trailing_options_to_the_command() -> None:
+    """`orch exec -t web ls -l` parses -t and passes -l to ls."""
     _, parsed = parse("task", "exec", ["-it", "-u", "1", "web", "ls", "-l", "--", "x"], "")
     assert (parsed.interactive, parsed.tty, parsed.user, parsed.target) == (True, True, "1", "web")
     assert parsed.command == ["ls", "-l", "--", "x"]
@@ -61,17 +61,17 @@ def test_options_after_the_task_are_the_commands() -> None:
 # ---- copies ----------------------------------------------------------------------------------------------------------
 
 
-def test_ends_of_a_copy() -> None:
-    """TASK:PATH is in a container; a local name with a colon begins with ./ or /."""
-    assert parse_place("web.1:/etc/hosts") == CopyLocation("web.1", "/etc/hosts")
-    assert parse_place("./a:b") == CopyLocation("", "./a:b")
-    assert parse_place("/a:b") == CopyLocation("", "/a:b")
-    assert parse_place("folder/a:b") == CopyLocation("", "folder/a:b")
-    assert parse_place("-") == CopyLocation("", "-")
+def test_parse_copy_location() -> None:
+    """TASK:PATH refers to a container, unless it starts with ./ or /."""
+    assert parse_location("web.1:/etc/hosts") == CopyLocation("web.1", "/etc/hosts")
+    assert parse_location("./a:b") == CopyLocation("", "./a:b")
+    assert parse_location("/a:b") == CopyLocation("", "/a:b")
+    assert parse_location("folder/a:b") == CopyLocation("", "folder/a:b")
+    assert parse_location("-") == CopyLocation("", "-")
 
 
-def make_tree(folder: Path) -> Path:
-    tree = folder / "tree"
+def make_tree(directory: Path) -> Path:
+    tree = directory / "tree"
     (tree / "sub").mkdir(parents=True)
     (tree / "a").write_text("A")
     (tree / "a").chmod(0o640)
@@ -91,8 +91,8 @@ def unpack(source: io.BytesIO, destination: Path | str, *, contents_only: bool =
     Unpacker(str(destination), contents_only=contents_only, keep_owners=False).unpack(source)
 
 
-def test_a_tree_survives_the_way_there_and_back(tmp_path: Path) -> None:
-    """Modes, links and hard links of a folder are as they were."""
+def test_archive_round_trip(tmp_path: Path) -> None:
+    """Packing and unpacking a directory preserves modes, symbolic links and hard links."""
     tree = make_tree(tmp_path)
     unpack(packed(tree), tmp_path / "copy")
     copy = tmp_path / "copy"
@@ -102,8 +102,8 @@ def test_a_tree_survives_the_way_there_and_back(tmp_path: Path) -> None:
     assert (copy / "hard").samefile(copy / "a")
 
 
-def test_extended_attributes_go_with_their_files(tmp_path: Path) -> None:
-    """A program's own attributes are kept; one that gives rights is not, unless owners are kept as well."""
+def test_extended_attributes_are_preserved(tmp_path: Path) -> None:
+    """User attributes are always kept. Those that grant privileges are kept only if ownership is preserved."""
     tree = make_tree(tmp_path)
     try:
         os.setxattr(tree / "a", "user.colour", b"\xff\x00")
@@ -121,8 +121,8 @@ def test_extended_attributes_go_with_their_files(tmp_path: Path) -> None:
     assert os.listxattr(tmp_path / "program") == []
 
 
-def test_dockers_rules_for_a_destination(tmp_path: Path) -> None:
-    """Into a folder that is there, over a file that is there, else under a new name; a folder never over a file."""
+def test_destination_rules_match_docker(tmp_path: Path) -> None:
+    """A copy goes into a directory, over a file or to a new name. A directory never replaces a file."""
     tree = make_tree(tmp_path)
     there = tmp_path / "there"
     there.mkdir()
@@ -145,7 +145,7 @@ def test_dockers_rules_for_a_destination(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["x/../../evil", "other/file", "x/link/evil", "x//evil"])
 def test_a_node_cannot_write_elsewhere(tmp_path: Path, name: str) -> None:
-    """Names that climb, that are of another root, or that go through a link of the copy, are refused."""
+    """Entries that escape through "..", another root or a symbolic link are rejected."""
     outside = tmp_path / "outside"
     outside.mkdir()
     source = io.BytesIO()
@@ -162,20 +162,20 @@ def test_a_node_cannot_write_elsewhere(tmp_path: Path, name: str) -> None:
     assert not (tmp_path / "evil").exists()
 
 
-def test_a_missing_source_is_told(tmp_path: Path) -> None:
-    """A local path that is not there is an error before anybody is called; a link is a folder if it is followed."""
+def test_missing_source_is_reported(tmp_path: Path) -> None:
+    """A missing local path is an error. A link to a directory counts as one only if it is followed."""
     with pytest.raises(CliError, match="cannot copy"):
-        is_folder(str(tmp_path / "nope"), follow_link=True)
+        is_local_directory(str(tmp_path / "nope"), follow_link=True)
     (tmp_path / "link").symlink_to(tmp_path)
-    assert is_folder(str(tmp_path / "link"), follow_link=True)
-    assert not is_folder(str(tmp_path / "link"), follow_link=False)
+    assert is_local_directory(str(tmp_path / "link"), follow_link=True)
+    assert not is_local_directory(str(tmp_path / "link"), follow_link=False)
 
 
 # ---- stats -----------------------------------------------------------------------------------------------------------
 
 
-def test_cpu_is_of_one_processor_between_two_readings() -> None:
-    """One second of time on a processor in half a second is 200 %; a first reading says nothing."""
+def test_cpu_usage_is_relative_to_one_core() -> None:
+    """One second of CPU time in half a second is 200%. The first sample gives no value."""
     before = TaskStats(cpu_usage_ns=1_000_000_000, sampled_at_unix_ms=1000)
     now = TaskStats(cpu_usage_ns=2_000_000_000, sampled_at_unix_ms=1500)
     assert cpu_percent(before, now) == "200.00%"
@@ -183,8 +183,8 @@ def test_cpu_is_of_one_processor_between_two_readings() -> None:
     assert cpu_percent(now, now) == "--"
 
 
-def test_usage_without_a_limit_is_of_the_nodes_memory() -> None:
-    """A task without a limit is measured against its node; one that does not run has no row."""
+def test_memory_limit_defaults_to_node_memory() -> None:
+    """Without a limit, memory usage is relative to the node. A task that is not running has no row."""
     node = Node(id="n1")
     node.description.hostname = "one"
     node.description.resources.memory_bytes = 1 << 30

@@ -1,4 +1,4 @@
-"""When a stack has converged, and what is said while it has not."""
+"""When a stack counts as converged, and which reason is shown until then."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress, evaluate_service, evaluate_services
-from orch_cli.deploy.wait import is_stuck, judge
+from orch_cli.deploy.wait import exit_status, is_stuck
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, RestartCondition, TaskState, UpdateState
 
@@ -45,16 +45,16 @@ def make_task(
     return task
 
 
-def test_converged_is_all_wanted_tasks_running() -> None:
-    """A service has converged when each wanted task runs, and old ended tasks do not matter."""
+def test_converges_when_all_desired_tasks_run() -> None:
+    """A service has converged when all desired tasks are running, regardless of finished tasks."""
     service = make_service()
     tasks = [make_task(service, 1, RUNNING), make_task(service, 2, RUNNING), make_task(service, 1, FAILED, SHUTDOWN)]
     assert evaluate_service(service, tasks) == ServiceProgress("shop_web", 2, 2, 0, ServiceConvergence.CONVERGED)
     assert evaluate_service(service, tasks[:1]).verdict is ServiceConvergence.WORKING
 
 
-def test_a_program_that_did_its_work_counts_as_done() -> None:
-    """A task that ended with 0 and is not restarted by its policy is no reason to wait for ever."""
+def test_completed_task_counts_as_done() -> None:
+    """A task that exited with 0 and will not be restarted counts as done."""
     service = make_service()
     service.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     tasks = [make_task(service, 1, RUNNING), make_task(service, 2, TaskState.TASK_STATE_COMPLETE, SHUTDOWN)]
@@ -64,7 +64,7 @@ def test_a_program_that_did_its_work_counts_as_done() -> None:
 
 
 def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
-    """Nobody is waited for before the nodes are counted; after an update a node may keep its older task."""
+    """A global service cannot converge until its nodes are counted. After an update, a node may keep its old task."""
     service = make_service()
     getattr(service.spec.mode, "global").SetInParent()
     assert evaluate_service(service, []).verdict is ServiceConvergence.WORKING
@@ -72,7 +72,7 @@ def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
     nowhere = evaluate_service(service, [])
     assert (nowhere.verdict, nowhere.reason) == (
         ServiceConvergence.CONVERGED,
-        "no node takes tasks and meets its constraints",
+        "no active node meets its constraints",
     )
     service.global_nodes = 2
     tasks = [make_task(service, 0, RUNNING), make_task(service, 0, RUNNING)]
@@ -85,8 +85,8 @@ def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
     assert evaluate_service(service, tasks).verdict is ServiceConvergence.CONVERGED
 
 
-def test_used_up_attempts_end_the_wait() -> None:
-    """When no failed slot is tried again the service has failed, and the last failure is told."""
+def test_exhausted_attempts_end_the_wait() -> None:
+    """A service fails once its restart attempts are exhausted, and reports the last failure."""
     service = make_service(1)
     service.spec.task.restart.max_attempts = 1
     failed = [
@@ -97,19 +97,19 @@ def test_used_up_attempts_end_the_wait() -> None:
     assert progress.verdict is ServiceConvergence.FAILED
     assert "exit 2" in progress.reason
     assert progress.failing_task == failed[1].id
-    assert judge([progress]) == 1
+    assert exit_status([progress]) == 1
     assert evaluate_service(service, [*failed, make_task(service, 1, STARTING)]).verdict is ServiceConvergence.WORKING
 
 
-def test_nothing_wanted_is_converged_once_nothing_is_left() -> None:
-    """A service of no replicas has converged when no task is wanted any more."""
+def test_zero_replicas_converge() -> None:
+    """A service with zero replicas converges once no task is meant to run."""
     service = make_service(0)
     assert evaluate_service(service, []).verdict is ServiceConvergence.CONVERGED
     assert evaluate_service(service, [make_task(service, 1, RUNNING)]).verdict is ServiceConvergence.WORKING
 
 
 def test_tasks_of_an_older_specification_do_not_count() -> None:
-    """A task of an older version is not up to date, even if only the ports differ; nor is one that must move."""
+    """A task is outdated if its version is older, even if only the ports differ, or if it must move."""
     service = make_service(1)
     old = make_task(make_service(1, image="web:0", version=4), 1, RUNNING)
     assert evaluate_service(service, [old]).running == 0
@@ -121,7 +121,7 @@ def test_tasks_of_an_older_specification_do_not_count() -> None:
 
 
 def test_a_running_update_is_waited_for() -> None:
-    """While an update is being watched over, the service has not converged; its end decides."""
+    """A service does not converge while an update is being monitored. The update's outcome decides."""
     service = make_service(1)
     tasks = [make_task(service, 1, RUNNING)]
     expected = {
@@ -137,8 +137,8 @@ def test_a_running_update_is_waited_for() -> None:
         assert evaluate_service(service, tasks).verdict is verdict
 
 
-def test_unplaced_means_that_all_that_is_missing_waits_for_a_node() -> None:
-    """A service is stuck when every missing task lacks a node, not while another one is on its way."""
+def test_unplaced_only_if_no_missing_task_has_a_node() -> None:
+    """A service is unplaced only if none of its missing tasks has a node."""
     service = make_service()
     waiting = make_task(service, 2, PENDING, message=NO_NODE)
     stuck = evaluate_service(service, [make_task(service, 1, RUNNING), waiting])
@@ -147,7 +147,7 @@ def test_unplaced_means_that_all_that_is_missing_waits_for_a_node() -> None:
 
 
 def test_the_reason_is_the_newest_failure_of_a_slot_that_is_missing() -> None:
-    """While a slot is not up, the failure of its last task is the reason, and its output worth showing."""
+    """While a slot is down, its latest failure is the reason, and that task's output is shown."""
     service = make_service(1)
     tasks = [
         make_task(service, 1, STARTING),
@@ -161,8 +161,8 @@ def test_the_reason_is_the_newest_failure_of_a_slot_that_is_missing() -> None:
     assert progress.restarts == 2
 
 
-def test_failing_health_checks_are_told() -> None:
-    """A task whose health check fails says so, with the check's output."""
+def test_failing_health_checks_are_reported() -> None:
+    """A failing health check is reported with its output."""
     service = make_service(1)
     task = make_task(service, 1, STARTING)
     task.status.health.state = HealthState.HEALTH_STATE_STARTING
@@ -189,14 +189,14 @@ def progress(verdict: ServiceConvergence) -> ServiceProgress:
         ([ServiceConvergence.UNPLACED, ServiceConvergence.WORKING], None, False),
     ],
 )
-def test_a_deploy_ends_when_no_service_is_on_its_way(
+def test_exit_status_depends_on_all_services(
     verdicts: list[ServiceConvergence],
     status: int | None,
     stuck: bool,  # noqa: FBT001 - a parameter of the table
 ) -> None:
-    """The status of a deploy follows from all services together."""
+    """The exit status of a deploy depends on all its services."""
     services = [progress(verdict) for verdict in verdicts]
-    assert judge(services) == status
+    assert exit_status(services) == status
     assert is_stuck(services) is stuck
 
 
@@ -206,12 +206,14 @@ def test_a_deploy_ends_when_no_service_is_on_its_way(
         max_size=12,
     )
 )
-def test_any_soup_of_tasks_is_judged(soup: list[tuple[int, TaskState.ValueType, TaskState.ValueType]]) -> None:
-    """Whatever tasks there are, running ones are counted rightly, and converged means exactly the wanted number."""
+def test_arbitrary_tasks_are_counted_correctly(
+    task_specs: list[tuple[int, TaskState.ValueType, TaskState.ValueType]],
+) -> None:
+    """For any set of tasks, the running count is correct, and convergence means exactly the desired number."""
     service = make_service(3)
-    tasks = [make_task(service, slot, state, desired) for slot, state, desired in soup]
+    tasks = [make_task(service, slot, state, desired) for slot, state, desired in task_specs]
     (result,) = evaluate_services([service], {service.id: tasks}).values()
-    assert result.running == sum(state == desired == RUNNING for _, state, desired in soup)
+    assert result.running == sum(state == desired == RUNNING for _, state, desired in task_specs)
     if result.verdict is ServiceConvergence.CONVERGED:
         assert result.running == 3
         assert not result.reason
@@ -219,6 +221,6 @@ def test_any_soup_of_tasks_is_judged(soup: list[tuple[int, TaskState.ValueType, 
         assert result.verdict in (ServiceConvergence.WORKING, ServiceConvergence.UNPLACED)
 
 
-def test_services_that_go_away_are_not_waited_for() -> None:
-    """A service that is being removed is no part of the progress."""
+def test_removed_services_are_ignored() -> None:
+    """A service that is being removed is excluded from the progress."""
     assert evaluate_services([make_service(pending_delete=True)], {}) == {}

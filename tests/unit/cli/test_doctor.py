@@ -1,4 +1,4 @@
-"""What `orch doctor network` makes of what nodes found."""
+"""How `orch doctor network` interprets probe results."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ NAMES = ("a", "b", "c", "d")
 
 
 def healthy(names: tuple[str, ...] = NAMES) -> Examination:
-    """Nodes that reach each other in every way; ids are names."""
+    """Returns results in which every probe passes. Node IDs equal host names."""
     nodes = [
         ExaminedNode(node_id=name, hostname=name, data_path_address=f"192.0.2.{number}", answers=True)
         for number, name in enumerate(names, 1)
     ]
-    made = Examination(nodes, {name: NetworkExamineResult(mtu_bytes=1500) for name in names})
-    made.probed = {name: NetworkExamineResult() for name in names}
+    created = Examination(nodes, {name: NetworkExamineResult(mtu_bytes=1500) for name in names})
+    created.probed = {name: NetworkExamineResult() for name in names}
     for source, target in permutations(names, 2):
-        made.probed[source].probes.add(
+        created.probed[source].probes.add(
             node_id=target,
             answers_ping=True,
             path_mtu_bytes=1500,
@@ -28,27 +28,27 @@ def healthy(names: tuple[str, ...] = NAMES) -> Examination:
             overlay_stream=True,
             forwarded=True,
         )
-    return made
+    return created
 
 
 def probe(examination: Examination, source: str, target: str) -> PeerProbe:
-    """What one found on its way to the other."""
+    """Returns the probe from one node to another."""
     return next(each for each in examination.probed[source].probes if each.node_id == target)
 
 
 def only(examination: Examination) -> Finding:
-    """The one thing that is found."""
+    """Asserts that there is exactly one finding and returns it."""
     (finding,) = diagnose(examination)
     return finding
 
 
 def test_a_healthy_cluster_has_no_findings() -> None:
-    """When everything passes, nothing is said."""
+    """There are no findings when every probe passes."""
     assert diagnose(healthy()) == []
 
 
-def test_two_nodes_that_are_parted_are_named() -> None:
-    """A cut between two of four nodes names these two and no other."""
+def test_partitioned_nodes_are_identified() -> None:
+    """A partition between two of four nodes is attributed to those two only."""
     examination = healthy()
     for source, target in (("a", "b"), ("b", "a")):
         probe(examination, source, target).CopyFrom(PeerProbe(node_id=target))
@@ -57,8 +57,8 @@ def test_two_nodes_that_are_parted_are_named() -> None:
     assert "between a and b" in finding.what
 
 
-def test_a_node_that_no_overlay_packet_reaches_is_told_from_its_peers() -> None:
-    """Where one node explains every failed way, it alone is named, with the port that must be open."""
+def test_node_with_blocked_overlay_is_identified() -> None:
+    """If one node explains all failing paths, the finding names only that node and the port to open."""
     examination = healthy()
     for source, target in permutations(NAMES, 2):
         if "c" in (source, target):
@@ -69,8 +69,8 @@ def test_a_node_that_no_overlay_packet_reaches_is_told_from_its_peers() -> None:
     assert "4789/udp" in finding.advice
 
 
-def test_a_narrow_way_is_a_note_with_the_size_that_passes() -> None:
-    """Networks follow what the ways carry; so the node with the narrow interface is named, and nothing is wrong."""
+def test_small_path_mtu_is_a_note() -> None:
+    """Networks adapt to the path MTU, so an interface with a small MTU is only a note."""
     examination = healthy()
     examination.opened["b"].interface, examination.opened["b"].mtu_bytes = "wg0", 1420
     for other in "acd":
@@ -83,8 +83,8 @@ def test_a_narrow_way_is_a_note_with_the_size_that_passes() -> None:
 
 
 def test_large_packets_that_get_lost_are_a_problem() -> None:
-    """Where no large ping is answered, networks cannot follow; where one is, something drops UDP of that size."""
-    for passing, part in ((96, "cannot tell what passes"), (1500, "UDP of that size does not")):
+    """Lost large packets are a problem. The reason depends on whether large pings get through."""
+    for passing, part in ((96, "cannot measure the path MTU"), (1500, "UDP packets of that size do not")):
         examination = healthy(("a", "b"))
         for source, target in permutations("ab"):
             found = probe(examination, source, target)
@@ -95,7 +95,7 @@ def test_large_packets_that_get_lost_are_a_problem() -> None:
 
 
 def test_streams_that_hang_point_at_the_network_card() -> None:
-    """Where packets pass and TCP does not, the interface and its driver are named."""
+    """If single packets pass but TCP hangs, the finding names the interface and its driver."""
     examination = healthy(("a", "b"))
     examination.opened["b"].interface, examination.opened["b"].driver = "ens192", "vmxnet3"
     for source, target in permutations("ab"):
@@ -105,8 +105,8 @@ def test_streams_that_hang_point_at_the_network_card() -> None:
     assert "b: ens192 (vmxnet3)" in finding.advice
 
 
-def test_filtered_pings_are_no_problem() -> None:
-    """A cluster whose hosts answer no ping is well as long as tasks reach each other."""
+def test_filtered_pings_are_harmless() -> None:
+    """Blocked pings are not a problem as long as tasks can reach each other."""
     examination = healthy()
     for source, target in permutations(NAMES, 2):
         found = probe(examination, source, target)
@@ -114,9 +114,9 @@ def test_filtered_pings_are_no_problem() -> None:
     assert diagnose(examination) == []
 
 
-def test_a_node_without_daemon_is_told_from_one_without_power() -> None:
-    """Of a silent node it is said whether others reach its host."""
-    for is_on, part in ((True, "orchd does not run there"), (False, "nobody reaches its host")):
+def test_stopped_daemon_differs_from_unreachable_host() -> None:
+    """The finding for an unresponsive node says whether its host is reachable."""
+    for is_on, part in ((True, "orchd is not running"), (False, "its host is unreachable")):
         examination = healthy()
         examination.nodes[3].answers = False
         del examination.opened["d"], examination.probed["d"]
@@ -127,15 +127,15 @@ def test_a_node_without_daemon_is_told_from_one_without_power() -> None:
         assert part in finding.why
 
 
-def test_nodes_that_refuse_for_one_reason_are_told_once() -> None:
-    """While another examination runs, every node says so."""
+def test_identical_errors_are_merged() -> None:
+    """If every node is busy with another examination, that is reported once."""
     examination = healthy()
     examination.refused = dict.fromkeys(NAMES, "another one is under way")
     assert only(examination).nodes == NAMES
 
 
 def test_a_firewall_is_a_note_until_it_does_harm() -> None:
-    """A chain that drops is told as such; when tasks reach nothing outside, it is the reason."""
+    """A dropping firewall chain is a note, unless it explains why tasks cannot reach external hosts."""
     examination = healthy()
     examination.opened["a"].complaints.append(
         NodeFinding(subject="firewall", what="chain f drops", why="by policy", note=True)
@@ -147,16 +147,16 @@ def test_a_firewall_is_a_note_until_it_does_harm() -> None:
     assert (finding.nodes, finding.why, finding.note) == (("a",), "chain f drops", False)
 
 
-def test_the_same_complaint_of_many_nodes_is_said_once() -> None:
-    """Complaints that are alike name all their nodes."""
+def test_identical_problems_are_merged() -> None:
+    """Identical problems are merged into one finding that lists all affected nodes."""
     examination = healthy()
     for name in "ab":
         examination.opened[name].complaints.add(subject="resolver", what="no names", why="silence", advice="mend it")
     assert only(examination).nodes == ("a", "b")
 
 
-def test_a_clock_that_is_off_is_found_beyond_what_asking_took() -> None:
-    """A clock ten seconds ahead of the others is named; one within the time that asking took is not."""
+def test_clock_skew_is_detected() -> None:
+    """Ten seconds of clock skew are reported. Skew within the duration of the query is not."""
     examination = healthy()
     examination.clocks = {"a": 1_000_000, "b": 1_000_300, "c": 1_010_000, "d": 1_000_100}
     examination.clocks_took_ms = 500
@@ -165,8 +165,8 @@ def test_a_clock_that_is_off_is_found_beyond_what_asking_took() -> None:
     assert diagnose(examination) == []
 
 
-def test_closed_ports_of_managers_name_who_needs_them() -> None:
-    """Nodes that cannot connect to a manager are told with its port."""
+def test_closed_manager_port_is_reported() -> None:
+    """The finding lists the nodes that cannot connect to a manager, and the port."""
     examination = healthy()
     for name in "bc":
         probe(examination, name, "a").closed_ports.append(2377)

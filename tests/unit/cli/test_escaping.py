@@ -1,4 +1,4 @@
-"""Foreign text cannot control the terminal."""
+"""Untrusted text cannot control the terminal."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""A node's answers cannot reach local files that the user did not name."""
+"""A malicious node cannot access local files that the user did not specify."""
 
 import io
 import socket
@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from orch_cli.build.client import build
-from orch_cli.build.request import Build
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
 from orch_model.build import session
+from orch_model.build.spec import Build
 from orch_proto import control_pb2
 from orch_proto.node_pb2 import RelayOutput
 from unit.cli.fake_control import FakeControl
@@ -80,7 +80,7 @@ def test_copy_does_not_write_through_what_an_earlier_copy_left(earlier: list[Ent
 
 
 def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) -> None:
-    """The user's own link to a folder works as a destination, and the node cannot redirect it."""
+    """The user's own link to a directory works as a destination, and the node cannot redirect it."""
     link = decoy.parent / "link"
     link.symlink_to("dest")
     with pytest.raises(CliError, match="unsafe"):
@@ -90,14 +90,14 @@ def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("kind", "answer"),
+    ("kind", "response"),
     [
         *((session.NEED, each) for each in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
         (session.RESULT, {"id": "--privileged other"}),
     ],
 )
-def test_build_refuses_invalid_answers(
-    kind: bytes, answer: object, decoy: Path, monkeypatch: pytest.MonkeyPatch
+def test_build_rejects_invalid_responses(
+    kind: bytes, response: object, decoy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node gets only regular files of the context, and cannot put arbitrary text in place of the image ID."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(decoy.parent))
@@ -106,7 +106,7 @@ def test_build_refuses_invalid_answers(
     (context / "link").symlink_to(decoy)
     client, node = socket.socketpair()
     with client, node:
-        session.BuildSession(node).send_json(kind, answer)
+        session.BuildSession(node).send_json(kind, response)
         node.shutdown(socket.SHUT_WR)
         with pytest.raises(CliError) as caught:
             build(session.BuildSession(client), Build(context=str(context)), None)

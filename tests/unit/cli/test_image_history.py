@@ -5,8 +5,8 @@ from __future__ import annotations
 from orch_cli.commands.image.history import history_rows
 
 
-def test_the_history_of_an_image_gives_each_layer_its_instruction() -> None:
-    """The newest first; steps without a layer take nothing; layers that nothing speaks of are shown all the same."""
+def test_history_pairs_layers_with_instructions() -> None:
+    """Rows are newest first. Empty steps have size zero, and layers without history are still listed."""
     config = {
         "history": [
             {"created_by": "COPY busybox /bin", "created": "2026-01-01T00:00:00.123456789Z"},

@@ -1,4 +1,4 @@
-"""How a deploy judges a job."""
+"""How a deploy evaluates a job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_proto.types_pb2 import TaskState
 
 
 def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> ServiceConvergence:
-    """Judges a job, given the states of the successive attempts in each slot."""
+    """Evaluates a job, given the states of the successive attempts in each slot."""
     job = Service(id="job", spec_version=1)
     job.spec.mode.replicated_job.total_completions = len(slots)
     job.spec.task.restart.max_attempts = max_attempts
@@ -21,7 +21,7 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
         for number, state in enumerate(attempts):
             task = states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0, term=0)
             task.status.state, task.restart_count = state, number
-            task.status.message = "no suitable node" if state == states.PENDING else ""
+            task.status.unschedulable = state == states.PENDING
             task.desired_state = states.SHUTDOWN if states.has_ended(task) else states.RUNNING
             tasks.append(task)
     monitor = TaskMonitor()

@@ -1,4 +1,4 @@
-"""What `orch network inspect` says of who is in a network."""
+"""The services and tasks that `orch network inspect` lists."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from orch_proto.types_pb2 import TaskState
 
 
 def service(name: str, **addresses: str) -> Service:
-    made = Service(id=name)
-    made.spec.annotations.name = name
+    created = Service(id=name)
+    created.spec.annotations.name = name
     for network_id, address in addresses.items():
-        made.endpoint.virtual_ips.add(network_id=network_id, address=address)
-    return made
+        created.endpoint.virtual_ips.add(network_id=network_id, address=address)
+    return created
 
 
 def task(name: str, slot: int, state: TaskState.ValueType = TaskState.TASK_STATE_RUNNING, **addresses: str) -> Task:
-    made = Task(id=f"{name}{slot}", service_id=name, service_name=name, slot=slot, node_id="n1")
-    made.status.state = state
+    created = Task(id=f"{name}{slot}", service_id=name, service_name=name, slot=slot, node_id="n1")
+    created.status.state = state
     for network_id, address in addresses.items():
-        made.networks.add(network_id=network_id, addresses=[address])
-    return made
+        created.networks.add(network_id=network_id, addresses=[address])
+    return created
 
 
-def test_a_network_names_who_has_its_addresses() -> None:
-    """Services and their tasks that live, with their addresses in this network and in no other."""
+def test_network_lists_its_members() -> None:
+    """Services and live tasks are listed with their addresses on this network only."""
     services = [service("web", front="10.0.1.2", back="10.0.2.2"), service("db", back="10.0.2.3"), service("log")]
     tasks = [
         task("web", 10, front="10.0.1.4/24"),

@@ -1,4 +1,4 @@
-"""Tables, templates, durations, sizes, progress ."""
+"""Tables, templates, durations, sizes and progress."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def shown(style: str, *, quiet: bool = False) -> str:
     return stream.getvalue()
 
 
-def test_lists_have_docker_s_forms() -> None:
-    """A list is a table, JSON lines, a template, a table of a template, or ids."""
+def test_list_formats_match_docker() -> None:
+    """A list can be printed as a table, JSON lines, a template, a templated table or IDs."""
     assert shown("table") == "NAME   SIZE\na      10MB\nlong   1MB\n"
     assert shown("table", quiet=True) == "1\n2\n"
     assert shown("json") == '{"ID": "1", "Name": "a", "Size": "10MB"}\n{"ID": "2", "Name": "long", "Size": "1MB"}\n'
@@ -37,8 +37,8 @@ def test_lists_have_docker_s_forms() -> None:
 
 
 @pytest.mark.parametrize("style", ["{{.Nam}}", "{{range .}}", "{{.Name", "{{upper .Name}}", "table {{.X}}"])
-def test_richer_templates_are_refused(style: str) -> None:
-    """A template beyond fields is an error that names what is known."""
+def test_unsupported_templates_are_rejected(style: str) -> None:
+    """An unsupported template gives an error that says what is supported."""
     with pytest.raises(UsageError):
         shown(style)
 
@@ -61,19 +61,19 @@ def test_richer_templates_are_refused(style: str) -> None:
     ],
 )
 def test_durations_are_in_words(seconds: float, text: str) -> None:
-    """Spans of time are told as docker tells them."""
+    """Durations are formatted as in Docker."""
     assert format_duration(seconds) == text
     assert format_ago(1_000_000, 1_000_000 + int(seconds * 1000)) == f"{text} ago"
 
 
 def test_sizes_and_order() -> None:
-    """Sizes have three digits, names sort by their numbers."""
+    """Sizes have three significant digits, and names sort naturally."""
     assert [format_size(size) for size in (0, 999, 1_982_737, 2_500_000_000)] == ["0B", "999B", "1.98MB", "2.5GB"]
     assert sorted(["a10", "a2", "b"], key=natural_key) == ["a2", "a10", "b"]
 
 
 def test_neighbouring_ports_are_joined() -> None:
-    """Ports in a row are shown as a range."""
+    """Consecutive ports are shown as a range."""
 
     def port(published: int, target: int) -> PortConfig:
         return PortConfig(
@@ -83,8 +83,8 @@ def test_neighbouring_ports_are_joined() -> None:
     assert format_ports([port(81, 81), port(80, 80), port(8080, 90)]) == "*:80-81->80-81/tcp, *:8080->90/tcp"
 
 
-def test_earlier_tasks_stand_below_the_newest() -> None:
-    """The tasks of a slot stand together, newest first, earlier ones marked; long errors are cut."""
+def test_newest_task_is_listed_first() -> None:
+    """Tasks are grouped by slot, newest first, with older ones marked. Long errors are truncated."""
     tasks = []
     for created, state in ((1, TaskState.TASK_STATE_FAILED), (2, TaskState.TASK_STATE_RUNNING)):
         task = Task(id=f"{created}" * 25, service_name="web", slot=1, desired_state=TaskState.TASK_STATE_RUNNING)
@@ -100,8 +100,8 @@ def test_earlier_tasks_stand_below_the_newest() -> None:
     assert len(task_rows(tasks, {}, no_trunc=True)[1]["Error"]) == 102
 
 
-def test_a_task_that_is_started_again_tells_how_the_one_before_ended() -> None:
-    """Without looking at ended tasks one sees why a slot does not run; once it runs, that is over."""
+def test_replacement_shows_previous_failure() -> None:
+    """A replacement task shows its predecessor's failure until it is running."""
     failed = Task(id="f", service_name="web", service_id="s", slot=1, desired_state=TaskState.TASK_STATE_SHUTDOWN)
     failed.status.state, failed.status.error = TaskState.TASK_STATE_FAILED, "exit status 3"
     again = Task(id="a", service_name="web", service_id="s", slot=1, restart_count=4)
@@ -111,8 +111,8 @@ def test_a_task_that_is_started_again_tells_how_the_one_before_ended() -> None:
     assert task_rows([again], {}, earlier=[failed, again])[0]["Error"] == ""
 
 
-def test_a_task_on_a_lost_node_is_shown_as_out_of_sight() -> None:
-    """Its state is not passed off as known: since when, what was seen last, and how long it is waited for."""
+def test_task_on_down_node_is_disconnected() -> None:
+    """A task on a down node shows when contact was lost, its last known state and the remaining grace period."""
     node = Node(id="n2")
     node.description.hostname = "two"
     node.status.state = NodeState.NODE_STATE_DOWN
@@ -139,7 +139,7 @@ STEPS = [
 
 
 def test_plain_progress_has_a_line_per_change() -> None:
-    """Without a terminal a state that did not change makes no line."""
+    """Without a terminal, an unchanged state prints nothing."""
     stream = io.StringIO()
     plain = PlainProgress("shop", stream)
     for step in STEPS:
@@ -149,7 +149,7 @@ def test_plain_progress_has_a_line_per_change() -> None:
 
 
 def test_json_progress_is_one_object_per_change() -> None:
-    """JSON progress has one object a line."""
+    """JSON progress prints one object per line."""
     stream = io.StringIO()
     progress = JsonProgress("shop", stream)
     for step in STEPS:
@@ -158,7 +158,7 @@ def test_json_progress_is_one_object_per_change() -> None:
 
 
 def test_terminal_progress_redraws_its_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a terminal each state is drawn over the last, never wider than the terminal."""
+    """Each frame replaces the previous one and fits the terminal's width."""
     monkeypatch.setenv("COLUMNS", "40")
     monkeypatch.setenv("LINES", "10")
     stream = io.StringIO()

@@ -1,4 +1,4 @@
-"""Published ports, as a stack file asks for them and as a deploy tells of them."""
+"""How a deploy describes published ports."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from orch_proto.types_pb2 import Endpoint
 from unit.compose.loading import service
 
 
-def test_a_deploy_says_whom_tasks_take_for_the_client() -> None:
-    """Each way of publishing has a line of its own, with what becomes of the client's address."""
+def test_deploy_describes_client_addresses() -> None:
+    """Each publishing mode gets a line that says which client address tasks see."""
     spec = service("ports: ['80:80', '53:53/udp', {target: 25, published: 25, mode: host}]").endpoint
     endpoint = Endpoint(spec=spec, ports=spec.ports)
     on_task_nodes, everywhere = publishing_lines("web", endpoint)
@@ -18,8 +18,8 @@ def test_a_deploy_says_whom_tasks_take_for_the_client() -> None:
 
 
 def test_the_proxy_protocol_is_for_tcp() -> None:
-    """With it tasks are told who calls a TCP port; other ports are as without it."""
+    """The PROXY protocol applies only to TCP ports."""
     spec = service("ports: ['80:80', '53:53/udp']\nx-orch: {proxy_protocol: v2}").endpoint
     tcp, udp = publishing_lines("web", Endpoint(spec=spec, ports=spec.ports))
-    assert tcp == "web: *:80->80/tcp on every node; tasks are told the client's address (PROXY protocol v2)"
+    assert tcp == "web: *:80->80/tcp on every node; tasks receive the client's address (PROXY protocol v2)"
     assert "53/udp" in udp

@@ -23,7 +23,7 @@ from unit.cli.test_commands import all_run, run
 pytestmark = pytest.mark.slow
 
 
-class Freezing(FakeControl):
+class FreezingControl(FakeControl):
     """A manager that stops answering after its first snapshot, or in its first removal."""
 
     frozen = False
@@ -49,11 +49,11 @@ def test_a_frozen_manager_does_not_confirm_a_deploy(tmp_path: Path, monkeypatch:
     """All tasks ran when the manager last spoke, but the deploy reports the lost contact and not success."""
     monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(reconnect, "RECONNECT_S", 0)
-    ran = run(tmp_path, Freezing(behave=all_run), "deploy", "FILE")
-    assert ran.status == 1
-    assert "lost contact with the manager" in ran.err
-    assert "the current state is unknown" in ran.err
-    assert "converged" not in ran.out
+    result = run(tmp_path, FreezingControl(on_apply=all_run), "deploy", "FILE")
+    assert result.status == 1
+    assert "lost contact with the manager" in result.err
+    assert "the current state is unknown" in result.err
+    assert "converged" not in result.out
 
 
 def test_reads_move_to_another_manager_and_writes_are_not_repeated(
@@ -63,7 +63,7 @@ def test_reads_move_to_another_manager_and_writes_are_not_repeated(
 
     async def scenario() -> None:
         async with (
-            serving(tmp_path, Freezing()),
+            serving(tmp_path, FreezingControl()),
             unix_channel(tmp_path / "dead") as dead,
             unix_channel(tmp_path / "manager.sock") as alive,
         ):
@@ -78,7 +78,7 @@ def test_reads_move_to_another_manager_and_writes_are_not_repeated(
 
 
 def test_resumed_logs_neither_repeat_nor_skip_lines() -> None:
-    """That holds for lines with equal timestamps, and lines that --tail left out stay out."""
+    """Resuming handles lines with equal timestamps, and does not bring back lines that --tail excluded."""
     cursor = LogCursor(LogsRequest(options=LogsOptions(follow=True, tail_lines=0)), now_unix_ms=1)
     lines = [LogLine(task_id="t", timestamp_unix_ns=ms * 10**6) for ms in (1, 2, 2, 2, 3)]
     assert cursor.next_request().options.tail_lines == 0

@@ -1,4 +1,4 @@
-"""What the command line imports before it does anything: the time that people wait for each command."""
+"""The modules that the command line imports, which determine its start-up time."""
 
 import os
 import shutil
@@ -26,27 +26,27 @@ NEEDS_GRPC = {"grpc", "google.protobuf", "asyncio", "cryptography", "yaml"}
 
 
 def loaded(*words: str, host: str = "/nowhere/manager.sock") -> set[str]:
-    """The modules that a command imports."""
+    """Returns the modules that a command imports."""
     environment = {**os.environ, "ORCH_HOST": f"unix://{host}"}
     command = [sys.executable, "-S", "-c", f"import sys; sys.path[:0] = {sys.path!r}\n{SHOW}", *words]
-    ran = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    return set(ran.stdout.splitlines()[-1].split()[1:])
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    return set(result.stdout.splitlines()[-1].split()[1:])
 
 
 @pytest.mark.parametrize("words", [["--help"], ["help", "stack"], ["ps", "--what"], ["version", "--client"]])
-def test_help_and_mistakes_need_nothing(words: list[str]) -> None:
-    """Help, mistakes and the version are told before anything of grpc, asyncio or YAML is imported."""
+def test_help_and_usage_errors_avoid_slow_imports(words: list[str]) -> None:
+    """Help, usage errors and the version do not import grpc, asyncio or YAML."""
     assert not loaded(*words) & NEEDS_GRPC
 
 
-def test_a_build_starts_with_almost_nothing(tmp_path: Path) -> None:
-    """`orch build` speaks to the node without grpc, and imports neither argparse nor typing nor regular expressions."""
+def test_build_avoids_slow_imports(tmp_path: Path) -> None:
+    """A local `orch build` imports none of grpc, argparse, typing and re."""
     (tmp_path / "Dockerfile").write_text("FROM scratch\n")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(tmp_path / SOCKET_NAME))
         listener.listen()
 
-        def answer() -> None:
+        def response() -> None:
             with listener.accept()[0] as connection:
                 session = BuildSession(connection)
                 session.expect(build_session.REQUEST)
@@ -54,7 +54,7 @@ def test_a_build_starts_with_almost_nothing(tmp_path: Path) -> None:
                 session.receive()
                 session.send_json(build_session.RESULT, {"id": "sha256:1"})
 
-        node = threading.Thread(target=answer, daemon=True)
+        node = threading.Thread(target=response, daemon=True)
         node.start()
         found = loaded("build", "-q", str(tmp_path), host=str(tmp_path / "manager.sock"))
         node.join(20)
@@ -63,7 +63,7 @@ def test_a_build_starts_with_almost_nothing(tmp_path: Path) -> None:
 
 
 def test_the_launcher_finds_orch_and_its_libraries(tmp_path: Path) -> None:
-    """`orch` runs from any folder and through a link, as it is installed, and finds what it imports."""
+    """The installed launcher finds its packages from any directory, and through a symbolic link."""
     installed = tmp_path / "bin" / "orch"
     installed.parent.mkdir()
     shutil.copy(LAUNCHER, installed)
@@ -72,8 +72,8 @@ def test_the_launcher_finds_orch_and_its_libraries(tmp_path: Path) -> None:
     link = tmp_path / "orch"
     link.symlink_to(installed)
     for command in (installed, link):
-        # A sort of node that is not there makes it import grpc, which tells that it is missing.
-        ran = subprocess.run(
+        # Getting as far as the connection error shows that the imports worked.
+        result = subprocess.run(
             [command, "-H", "unix:///nowhere", "ps"], cwd="/", capture_output=True, text=True, check=False
         )
-        assert "there is no socket /nowhere" in ran.stderr
+        assert "there is no socket /nowhere" in result.stderr

@@ -9,12 +9,12 @@ from orch_cli.deploy.pulls import TaskTransfer
 from orch_proto.node_pb2 import ImageTransfer
 
 WEB = ServiceProgress(
-    name="shop_web", wanted=1, running=0, restarts=0, verdict=ServiceConvergence.WORKING, reason="preparing"
+    name="shop_web", desired=1, running=0, restarts=0, verdict=ServiceConvergence.WORKING, reason="preparing"
 )
 
 
 def shown(style: str) -> list[str]:
-    """The output for a download that advances ten times a second for three seconds."""
+    """Returns the output for a download that advances ten times a second for three seconds."""
     stream = io.StringIO()
     progress = make_progress(style, "shop", stream)
     for tick in range(30):
@@ -26,18 +26,18 @@ def shown(style: str) -> list[str]:
 
 
 def test_a_log_is_not_flooded() -> None:
-    """It gets a line every two seconds."""
+    """A log gets one line every two seconds."""
     _, second = shown("plain")
     assert "node-2: pulling image from node-1, 120 of 416 MB" in second
 
 
 def test_a_terminal_shows_every_update() -> None:
-    """The figures fit into 80 columns."""
+    """A terminal shows every update within 80 columns."""
     assert "pulling image from node-1, 121 of 416 MB" in shown("tty")[21]
 
 
 def test_programs_get_fields() -> None:
-    """They need not parse a sentence."""
+    """JSON progress reports transfers as structured fields."""
     transfer = json.loads(shown("json")[20])["transfer"]
     assert (transfer["phase"], transfer["peer"], transfer["done_bytes"]) == ("pulling", "node-1", 120 * 10**6)
 

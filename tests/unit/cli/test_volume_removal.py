@@ -1,4 +1,4 @@
-"""What `orch volume rm` makes of the nodes' answers."""
+"""How `orch volume rm` handles the responses of nodes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LocalVolume, NodeCallResult
 from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
-from unit.cli.fake_control import FakeControl, Ran, orch, serving
+from unit.cli.fake_control import CliResult, FakeControl, orch, serving
 
 
 @dataclass
 class Nodes(FakeControl):
-    """Nodes with volumes, by the node's id: the names, each with the tasks that mount it."""
+    """Fake nodes. Maps each node ID to its volumes, and each volume to the tasks that mount it."""
 
     volumes: dict[str, dict[str, list[str]]] = field(default_factory=dict)
 
@@ -36,44 +36,44 @@ class Nodes(FakeControl):
         return control.CallNodesResponse(answers=answers)
 
 
-def remove(folder: Path, nodes: Nodes, *words: str) -> Ran:
+def remove(directory: Path, nodes: Nodes, *words: str) -> CliResult:
     """Runs `orch volume rm`."""
 
-    async def go() -> Ran:
-        async with serving(folder, nodes) as host:
+    async def scenario() -> CliResult:
+        async with serving(directory, nodes) as host:
             return await orch("--host", host, "volume", "rm", *words)
 
-    return asyncio.run(go())
+    return asyncio.run(scenario())
 
 
-def test_a_volume_goes_from_every_node_that_has_it(tmp_path: Path) -> None:
-    """All names are tried: those that are there go everywhere, one that no node has is named and gives status 1."""
+def test_volume_is_removed_from_all_nodes(tmp_path: Path) -> None:
+    """Existing volumes are removed from all nodes. A missing volume is reported and gives status 1."""
     nodes = Nodes(volumes={"node1": {"db": [], "other": []}, "node2": {"db": []}, "node3": {}})
-    ran = remove(tmp_path, nodes, "none", "db")
-    assert (ran.status, ran.out) == (1, "db\n")
-    assert "cannot remove the volume none: no node has it" in ran.err
+    result = remove(tmp_path, nodes, "none", "db")
+    assert (result.status, result.out) == (1, "db\n")
+    assert "cannot remove the volume none: no node has it" in result.err
     assert nodes.volumes == {"node1": {"other": []}, "node2": {}, "node3": {}}
-    ran = remove(tmp_path, nodes, "--force", "none")
-    assert (ran.status, ran.out, ran.err) == (0, "none\n", "")
+    result = remove(tmp_path, nodes, "--force", "none")
+    assert (result.status, result.out, result.err) == (0, "none\n", "")
 
 
 def test_a_volume_in_use_stays_on_all_nodes(tmp_path: Path) -> None:
-    """The refusal names the task and its node; the node without such a task can be named alone."""
+    """The error names the task and its node. An unused copy can still be removed with --node."""
     nodes = Nodes(volumes={"node1": {"db": []}, "node2": {"db": ["shop_db.1"]}})
-    ran = remove(tmp_path, nodes, "db")
-    assert (ran.status, ran.out) == (1, "")
-    assert "it is used by shop_db.1 on node node2" in ran.err
+    result = remove(tmp_path, nodes, "db")
+    assert (result.status, result.out) == (1, "")
+    assert "it is used by shop_db.1 on node node2" in result.err
     assert "db" in nodes.volumes["node1"]
     assert remove(tmp_path, nodes, "--node", "node1", "db").status == 0
     assert nodes.volumes == {"node1": {}, "node2": {"db": ["shop_db.1"]}}
 
 
-def test_a_node_that_cannot_be_asked_is_named(tmp_path: Path) -> None:
-    """The others' volumes go; the status is 1, since the silent node may have one too."""
+def test_unreachable_node_is_reported(tmp_path: Path) -> None:
+    """Reachable nodes remove the volume. The status is 1, because the unreachable node may have a copy."""
     nodes = Nodes(volumes={"node1": {"db": []}})
     silent = Node(id="node2")
     silent.description.hostname = "n2"
     nodes.objects[OBJECT_KIND_NODE]["node2"] = silent
-    ran = remove(tmp_path, nodes, "db")
-    assert (ran.status, ran.out) == (1, "db\n")
-    assert "node n2 cannot be asked" in ran.err
+    result = remove(tmp_path, nodes, "db")
+    assert (result.status, result.out) == (1, "db\n")
+    assert "node n2 is unreachable" in result.err

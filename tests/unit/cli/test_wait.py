@@ -6,7 +6,7 @@ import pytest
 
 from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
 from orch_cli.deploy.monitor import TaskMonitor
-from orch_cli.deploy.wait import is_stuck, judge
+from orch_cli.deploy.wait import exit_status, is_stuck
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 
@@ -48,7 +48,7 @@ class Stack:
     def status(self, now_s: float) -> int | None:
         services = list(self.services.values())
         self.progress = self.monitor.evaluate(services, self.tasks, now_s=now_s, now_unix_s=EPOCH_S + now_s)
-        return judge(self.progress)
+        return exit_status(self.progress)
 
 
 @pytest.mark.parametrize("skew_s", [-3600, 0, 3600])
@@ -119,7 +119,7 @@ def test_a_failure_ends_the_wait_beside_other_problems() -> None:
         ServiceProgress("x", 1, 0, 0, verdict)
         for verdict in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.UNPLACED)
     )
-    assert judge([failed, paused]) == 1
+    assert exit_status([failed, paused]) == 1
     assert is_stuck([failed, unplaced])
 
 

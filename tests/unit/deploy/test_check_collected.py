@@ -8,7 +8,7 @@ import check_collected
 
 
 def test_files_that_pytest_misses_are_reported(tmp_path: Path) -> None:
-    """A test file fails the check if pytest skips its folder, its folder is not listed, or it contains no test."""
+    """A test file fails the check if its directory is skipped or unlisted, or if it contains no test."""
     test = "def test_it(): pass\n"
     missed = {"other/test_unlisted.py": test, "unit/build/test_excluded.py": test, "unit/test_empty.py": ""}
     accepted = {

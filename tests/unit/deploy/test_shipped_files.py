@@ -1,4 +1,4 @@
-"""What deploy/ ships for Prometheus, Grafana and systemd is what those programs accept."""
+"""Validates the Prometheus, Grafana and systemd files in deploy/."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(*command: str) -> str:
 
 @needs_promtool
 def test_prometheus_accepts_the_configuration_and_all_rules() -> None:
-    """The shipped configuration names rule files that exist, and Prometheus' own checker accepts all of it."""
+    """The configured rule files exist, and promtool accepts them and the configuration."""
     output = run("promtool", "check", "config", str(DEPLOY / "prometheus" / "prometheus.yml"))
     assert output.count("rules found") == 2
 
@@ -31,12 +31,12 @@ def test_prometheus_accepts_the_configuration_and_all_rules() -> None:
 @needs_promtool
 @pytest.mark.parametrize("file", sorted((DEPLOY / "prometheus" / "tests").glob("*.yml")), ids=lambda path: path.name)
 def test_alerts_fire_when_they_should(file: Path) -> None:
-    """Each story of deploy/prometheus/tests ends in the alerts that it names."""
+    """Each scenario in deploy/prometheus/tests fires the expected alerts."""
     assert "SUCCESS" in run("promtool", "test", "rules", str(file))
 
 
 def test_every_alert_says_what_to_do() -> None:
-    """No alert reaches a person without a severity, a sentence and a next step."""
+    """Every alert has a severity, a summary and a next step."""
     alerts = 0
     for file in (DEPLOY / "prometheus" / "alerts").glob("*.yml"):
         for group in yaml.safe_load(file.read_text())["groups"]:
@@ -48,8 +48,8 @@ def test_every_alert_says_what_to_do() -> None:
     assert alerts >= 10
 
 
-def test_the_dashboard_is_one() -> None:
-    """The dashboard's panels have titles, queries and places that do not overlap."""
+def test_dashboard_is_valid() -> None:
+    """Dashboard panels have titles and queries, and do not overlap."""
     dashboard = json.loads((DEPLOY / "grafana" / "orch-cluster.json").read_text())
     places: set[tuple[int, int]] = set()
     for panel in dashboard["panels"]:
@@ -67,15 +67,15 @@ def test_the_dashboard_is_one() -> None:
 
 
 def test_stopping_the_daemon_leaves_containers_alone() -> None:
-    """The systemd unit ends the daemon's own process only, and keeps the folder of running containers."""
+    """The systemd unit stops only the daemon process and preserves the runtime directory."""
     unit = (DEPLOY / "orchd.service").read_text()
     for line in ("KillMode=process", "Environment=ORCHD_SCOPE=.*", "RuntimeDirectoryPreserve=yes", "Restart=always"):
         assert re.search(rf"^{line}$", unit, re.MULTILINE), line
 
 
 @pytest.mark.parametrize("script", sorted(DEPLOY.glob("*.sh")), ids=lambda path: path.name)
-def test_scripts_refuse_what_they_do_not_know(script: Path) -> None:
-    """Each script stops at an unknown option, before it does anything, and names the option."""
+def test_scripts_reject_unknown_options(script: Path) -> None:
+    """Each script rejects an unknown option by name before it changes anything."""
     result = subprocess.run([script, "--frobnicate"], capture_output=True, text=True, timeout=20, check=False)
     assert result.returncode != 0
     assert "--frobnicate" in result.stderr

@@ -82,10 +82,10 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
         rotated = await orch("cluster", "token", "manager", "--rotate", "-q")
         assert rotated.out not in ("", shown.out)
         assert (await orch("cluster", "ca")).out.encode() == manager.cluster.roots_pem
-        assert "no rotation is under way" in (await orch("cluster", "ca", "--status")).out
+        assert "no rotation is in progress" in (await orch("cluster", "ca", "--status")).out
         # What is about a node works on the node itself.
         local = await orch("node", "info")
-        assert "this works on the node's own host only" in local.err
+        assert "this command must run on the node itself" in local.err
 
     with_manager(tmp_path, story)
 
@@ -136,7 +136,7 @@ def test_a_context_goes_from_machine_to_machine(tmp_path: Path, config_folder: P
         file = tmp_path / "out"
         assert (await orch("context", "export", "one", str(file))).status == 0
         assert file.stat().st_mode & 0o777 == 0o600
-        assert "it exists" in (await orch("context", "export", "one", str(file))).err
+        assert "it already exists" in (await orch("context", "export", "one", str(file))).err
         assert (await orch("context", "import", "two", str(file))).status == 0
         assert "already" in (await orch("context", "import", "two", str(file))).err
         (shown,) = json.loads((await orch("context", "inspect", "two")).out)

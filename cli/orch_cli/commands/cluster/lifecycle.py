@@ -1,4 +1,4 @@
-"""``orch cluster``: making, showing and leaving a cluster."""
+"""``orch cluster init|info|leave``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
@@ -16,29 +16,43 @@ if TYPE_CHECKING:
 
 def _configure_init(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--advertise-addr", default="", metavar="ADDRESS", help="the address that other nodes reach this one at"
+        "--advertise-addr", default="", metavar="ADDRESS", help="address at which other nodes reach this node"
     )
-    parser.add_argument("--listen-addr", default="", metavar="ADDRESS", help="where the manager listens")
+    parser.add_argument("--listen-addr", default="", metavar="ADDRESS", help="address on which the manager listens")
     parser.add_argument(
-        "--data-path-addr", default="", metavar="ADDRESS", help="the address, or interface, for traffic between tasks"
-    )
-    parser.add_argument(
-        "--data-path-port", type=int, default=0, metavar="PORT", help="UDP port for traffic between tasks (4789)"
+        "--data-path-addr", default="", metavar="ADDRESS", help="address or interface for traffic between tasks"
     )
     parser.add_argument(
-        "--availability", choices=("active", "pause", "drain"), default="active", help="whether the node takes tasks"
+        "--data-path-port",
+        type=int,
+        default=0,
+        metavar="PORT",
+        help="UDP port for traffic between tasks (default: 4789)",
     )
     parser.add_argument(
-        "--default-addr-pool", action="append", default=[], metavar="NETWORK", help="networks are cut from it"
+        "--availability", choices=("active", "pause", "drain"), default="active", help="whether the node accepts tasks"
     )
     parser.add_argument(
-        "--default-addr-pool-mask-length", type=int, default=0, metavar="BITS", help="how large the cuts are"
+        "--default-addr-pool",
+        action="append",
+        default=[],
+        metavar="NETWORK",
+        help="address pool from which subnets are allocated",
     )
-    parser.add_argument("--task-history-limit", type=int, default=None, metavar="COUNT", help="old tasks kept per slot")
+    parser.add_argument(
+        "--default-addr-pool-mask-length",
+        type=int,
+        default=0,
+        metavar="BITS",
+        help="prefix length of the allocated subnets",
+    )
+    parser.add_argument(
+        "--task-history-limit", type=int, default=None, metavar="COUNT", help="number of old tasks to keep per slot"
+    )
 
 
 async def _run_init(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, daemon, daemon_comes_up
+    from orch_cli.connection import calling, daemon, wait_for_daemon
     from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.daemon_pb2 import InitClusterRequest
     from orch_proto.specs_pb2 import ClusterSpec, NetworkDefaults, NodeAvailability, OrchestrationConfig
@@ -62,19 +76,22 @@ async def _run_init(arguments: argparse.Namespace) -> int:
         availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
         spec=spec,
     )
-    await daemon_comes_up(arguments.host)
+    await wait_for_daemon(arguments.host)
     async with daemon(arguments.host) as stub:
-        with calling("make a cluster"):
-            answer = await stub.InitCluster(request, timeout=CALL_TIMEOUT_S + 20)
-    print(f"Cluster {answer.cluster_id} is made; this node ({answer.node_id}) is its manager.")
-    if answer.worker_join_command:
-        print(f"\nTo add a worker, run there:\n\n    {answer.worker_join_command}\n")
+        with calling("create a cluster"):
+            response = await stub.InitCluster(request, timeout=CALL_TIMEOUT_S + 20)
+    print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
+    if response.worker_join_command:
+        print(f"\nTo add a worker, run this command on it:\n\n    {response.worker_join_command}\n")
     return EXIT_OK
 
 
 def _configure_leave(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "-f", "--force", action="store_true", help="leave even as a manager: with the last one the cluster is lost"
+        "-f",
+        "--force",
+        action="store_true",
+        help="leave even if this node is a manager; the last manager to leave destroys the cluster",
     )
 
 
@@ -85,15 +102,15 @@ async def _run_leave(arguments: argparse.Namespace) -> int:
 
     async with daemon(arguments.host) as stub:
         with calling("leave the cluster"):
-            answer = await stub.LeaveCluster(LeaveClusterRequest(force=arguments.force), timeout=120)
-    for text in answer.notes:
+            response = await stub.LeaveCluster(LeaveClusterRequest(force=arguments.force), timeout=120)
+    for text in response.notes:
         note(text)
     print("Node left the cluster.")
     return EXIT_OK
 
 
 def _configure_info(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
@@ -103,7 +120,7 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     from orch_proto.control_pb2 import ClusterInfoRequest
 
     async with control(arguments.host) as stub:
-        with calling("ask for the state of the cluster"):
+        with calling("read the cluster state"):
             info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
     if arguments.format == "json":
         print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
@@ -125,7 +142,7 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     if len(info.members) > 1:
         print()
         for member in sorted(info.members, key=lambda each: (each.hostname, each.node_id)):
-            print(f"  {member.hostname or member.node_id:<20} {member.address:<22} {_standing(member)}")
+            print(f"  {member.hostname or member.node_id:<20} {member.address:<22} {_member_status(member)}")
     for text in info.warnings:
         note(f"warning: {text}")
     return EXIT_OK
@@ -139,25 +156,25 @@ def _leader(info: ClusterInfoResponse) -> str:
 
 
 def _managers(info: ClusterInfoResponse) -> str:
-    """``3, 1 may be lost``."""
+    """Describes the managers and their fault tolerance, such as ``3, 1 may be lost``."""
     voters = [member for member in info.members if not member.learner]
     learners = len(info.members) - len(voters)
     text = str(max(len(voters), 1))
     if learners:
         text += f" and {learners} catching up"
-    away = sum(1 for member in voters if not member.reachable)
-    if away:
-        text += f" ({away} cannot be reached)"
-    if voters and (missing := away - (len(voters) - 1) // 2) > 0:
+    unreachable = sum(1 for member in voters if not member.reachable)
+    if unreachable:
+        text += f" ({unreachable} cannot be reached)"
+    if voters and (missing := unreachable - (len(voters) - 1) // 2) > 0:
         return f"{text}, no quorum: {missing} more must return"
     if info.no_leader_for_ms:
         return f"{text}, no leader elected"
-    if away:
+    if unreachable:
         return f"{text}, {info.tolerates or 'no'} more may be lost"
     return f"{text}, {info.tolerates or 'none'} may be lost"
 
 
-def _standing(member: RaftMemberStatus) -> str:
+def _member_status(member: RaftMemberStatus) -> str:
     if member.leader:
         return "Leader" if member.reachable else "Leader, unreachable"
     reach = "Reachable" if member.reachable else "Unreachable"
@@ -165,12 +182,12 @@ def _standing(member: RaftMemberStatus) -> str:
 
 
 def _counts(counts: Mapping[str, int]) -> str:
-    """``2 ready, 1 down``."""
+    """Formats counts by state, such as ``2 ready, 1 down``."""
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()) if count) or "none"
 
 
 async def print_node_info(host: str, *, as_json: bool) -> int:
-    """What the daemon of this node says of itself (``orch node info``)."""
+    """Prints the state of the local node (``orch node info``)."""
     from orch_cli.connection import calling, daemon
     from orch_cli.output.objects import to_json
     from orch_cli.queries import CALL_TIMEOUT_S
@@ -178,7 +195,7 @@ async def print_node_info(host: str, *, as_json: bool) -> int:
     from orch_proto.specs_pb2 import NodeRole
 
     async with daemon(host) as stub:
-        with calling("ask this node's daemon"):
+        with calling("query this node's daemon"):
             info = await stub.NodeInfo(NodeInfoRequest(), timeout=CALL_TIMEOUT_S)
     if as_json:
         print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
@@ -198,8 +215,6 @@ async def print_node_info(host: str, *, as_json: bool) -> int:
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "init": Verb(_configure_init, _run_init),
-    "info": Verb(_configure_info, _run_info),
-    "leave": Verb(_configure_leave, _run_leave),
-}
+INIT: Final = CommandHandler(_configure_init, _run_init)
+INFO: Final = CommandHandler(_configure_info, _run_info)
+LEAVE: Final = CommandHandler(_configure_leave, _run_leave)

@@ -1,28 +1,27 @@
-"""``orch cluster lock``: managers that start ask for a key, without which their disk tells nothing."""
+"""``orch cluster lock``: requires a key to decrypt a manager's state when it starts."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
 from typing import Final
 
 from orch_cli.errors import EXIT_OK
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
-_EXPLAINED: Final = """\
-A manager that is started again now asks for this key (orch cluster unlock, on its host):
+_KEY_INSTRUCTIONS: Final = """\
+After a manager restarts, run orch cluster unlock on its host and enter this key:
 
     {key}
 
-Keep it where you find it when the managers cannot help you: without it what they store cannot be read."""
+Store the key outside the cluster. Without it, the managers' data cannot be decrypted."""
 
 
 def _configure_lock(parser: argparse.ArgumentParser) -> None:
     choice = parser.add_mutually_exclusive_group()
-    choice.add_argument("--rotate", action="store_true", help="make another key: the old one opens nothing any more")
-    choice.add_argument("--show", action="store_true", help="print the key that there is")
-    choice.add_argument("--off", action="store_true", help="managers start without a key again")
-    parser.add_argument("-q", "--quiet", action="store_true", help="print the key alone")
+    choice.add_argument("--rotate", action="store_true", help="replace the unlock key and invalidate the old one")
+    choice.add_argument("--show", action="store_true", help="print the current unlock key")
+    choice.add_argument("--off", action="store_true", help="let managers start without a key")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only the key")
 
 
 async def _run_lock(arguments: argparse.Namespace) -> int:
@@ -45,15 +44,15 @@ async def _run_lock(arguments: argparse.Namespace) -> int:
         action = UNLOCK_KEY_ACTION_DISABLE
     async with control(arguments.host) as stub:
         with calling("lock the cluster"):
-            answer = await stub.UnlockKey(UnlockKeyRequest(action=action), timeout=CALL_TIMEOUT_S)
-    if not answer.unlock_key:
+            response = await stub.UnlockKey(UnlockKeyRequest(action=action), timeout=CALL_TIMEOUT_S)
+    if not response.unlock_key:
         if not arguments.quiet:
             print("The cluster is not locked: managers start without a key.")
     elif arguments.quiet or arguments.show:
-        print(answer.unlock_key)
+        print(response.unlock_key)
     else:
-        print(_EXPLAINED.format(key=answer.unlock_key))
+        print(_KEY_INSTRUCTIONS.format(key=response.unlock_key))
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {"lock": Verb(_configure_lock, _run_lock)}
+LOCK: Final = CommandHandler(_configure_lock, _run_lock)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
 from typing import Final
 
 from orch_cli.errors import EXIT_OK
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 
 async def _run(arguments: argparse.Namespace) -> int:
@@ -20,7 +19,7 @@ async def _run(arguments: argparse.Namespace) -> int:
 
     async with control(arguments.host) as stub:
         nodes = await nodes_by_id(stub)
-        with calling("ask for the state of the cluster"):
+        with calling("read the cluster state"):
             info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
     levels = []
     for node in sorted(nodes.values(), key=lambda each: each.description.hostname):
@@ -38,4 +37,4 @@ async def _run(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {"policy": Verb(lambda _parser: None, _run)}
+POLICY: Final = CommandHandler(lambda _parser: None, _run)

@@ -1,35 +1,33 @@
-"""``orch cluster join|unlock|recover|backup|restore``: what is done on the very node that it is about."""
+"""``orch cluster join|unlock|recover|backup|restore``."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import sys
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 from orch_model.support.state_files import replacing
 
 if TYPE_CHECKING:
     from orch_proto.daemon_pb2 import RestoreClusterRequest
 
-_PIECE_BYTES: Final = 1024 * 1024
+_CHUNK_BYTES: Final = 1024 * 1024
 _LONG_CALL_S: Final = 180.0
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
 
 
 def _add_addresses(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--advertise-addr", default="", metavar="HOST[:PORT]", help="the address that other nodes reach this one at"
+        "--advertise-addr", default="", metavar="HOST[:PORT]", help="address at which other nodes reach this node"
     )
+    parser.add_argument("--listen-addr", default="", metavar="HOST[:PORT]", help="address on which the manager listens")
     parser.add_argument(
-        "--listen-addr", default="", metavar="HOST[:PORT]", help="where this node listens when it is a manager"
-    )
-    parser.add_argument(
-        "--data-path-addr", default="", metavar="ADDRESS", help="the address, or interface, for traffic between tasks"
+        "--data-path-addr", default="", metavar="ADDRESS", help="address or interface for traffic between tasks"
     )
 
 
@@ -37,10 +35,10 @@ def _add_addresses(parser: argparse.ArgumentParser) -> None:
 
 
 def _configure_join(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("manager", metavar="HOST[:PORT]", help="any manager of the cluster")
-    parser.add_argument("--token", required=True, help="the join token, which decides the role; - reads it from stdin")
+    parser.add_argument("manager", metavar="HOST[:PORT]", help="address of any manager")
+    parser.add_argument("--token", required=True, help="join token, which determines the role; - reads it from stdin")
     parser.add_argument(
-        "--availability", choices=("active", "pause", "drain"), default="active", help="whether the node takes tasks"
+        "--availability", choices=("active", "pause", "drain"), default="active", help="whether the node accepts tasks"
     )
     _add_addresses(parser)
 
@@ -61,9 +59,9 @@ async def _run_join(arguments: argparse.Namespace) -> int:
     )
     async with daemon(arguments.host) as stub:
         with calling("join the cluster"):
-            answer = await stub.JoinCluster(request, timeout=_LONG_CALL_S)
-    role = "manager" if answer.role == NODE_ROLE_MANAGER else "worker"
-    print(f"This node ({answer.node_id}) joined the cluster as a {role}.")
+            response = await stub.JoinCluster(request, timeout=_LONG_CALL_S)
+    role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
+    print(f"This node ({response.node_id}) joined the cluster as a {role}.")
     return EXIT_OK
 
 
@@ -71,7 +69,7 @@ async def _run_join(arguments: argparse.Namespace) -> int:
 
 
 def _configure_unlock(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = f"The key is read from {_UNLOCK_VARIABLE}, or asked for; as an argument others would see it."
+    parser.epilog = f"Reads the key from {_UNLOCK_VARIABLE} or a prompt, because other users can see arguments."
 
 
 async def _run_unlock(arguments: argparse.Namespace) -> int:
@@ -84,7 +82,7 @@ async def _run_unlock(arguments: argparse.Namespace) -> int:
     if not key:
         key = getpass.getpass("Unlock key: ") if sys.stdin.isatty() else sys.stdin.readline()
     if not key.strip():
-        raise UsageError("cannot unlock", "no key was given", f"set {_UNLOCK_VARIABLE}, or type it when asked")
+        raise UsageError("cannot unlock", "no key was given", f"set {_UNLOCK_VARIABLE}, or enter the key at the prompt")
     async with daemon(arguments.host) as stub:
         with calling("unlock the cluster"):
             await stub.UnlockCluster(UnlockClusterRequest(unlock_key=key.strip()), timeout=_LONG_CALL_S)
@@ -93,7 +91,9 @@ async def _run_unlock(arguments: argparse.Namespace) -> int:
 
 
 def _configure_recover(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--force", action="store_true", help="needed: managers that come back later are left out")
+    parser.add_argument(
+        "--force", action="store_true", help="confirm that all other managers will be excluded (required)"
+    )
 
 
 async def _run_recover(arguments: argparse.Namespace) -> int:
@@ -103,15 +103,15 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
     if not arguments.force:
         raise UsageError(
             "cannot recover the cluster without --force",
-            "this manager goes on alone with what it has; if the others still run and can reach each other, "
-            "there would be two clusters, and what only they have is lost",
-            "be sure that most managers are lost for good, then: orch cluster recover --force",
+            "this manager would continue alone; if the others still have a quorum, there would be two "
+            "clusters, and changes that only they have would be lost",
+            "if most managers are permanently lost, run: orch cluster recover --force",
         )
     async with daemon(arguments.host) as stub:
         with calling("recover the cluster"):
-            answer = await stub.RecoverCluster(RecoverClusterRequest(), timeout=_LONG_CALL_S)
-    print(f"Cluster {answer.cluster_id} goes on with this node ({answer.node_id}) as its only manager.")
-    print("Lost managers that come back are managers no more: orch node demote NODE, then orch node promote NODE.")
+            response = await stub.RecoverCluster(RecoverClusterRequest(), timeout=_LONG_CALL_S)
+    print(f"Cluster {response.cluster_id} recovered with this node ({response.node_id}) as its only manager.")
+    print("To reinstate a lost manager that returns, run orch node demote NODE, then orch node promote NODE.")
     return EXIT_OK
 
 
@@ -119,7 +119,9 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
 
 
 def _configure_backup(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", type=Path, metavar="FILE", help="is written anew; only its owner may read it")
+    parser.add_argument(
+        "file", type=Path, metavar="FILE", help="file to create or overwrite, readable only by its owner"
+    )
 
 
 async def _run_backup(arguments: argparse.Namespace) -> int:
@@ -131,30 +133,32 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
     try:
         with replacing(path) as stream:
             async with control(arguments.host) as stub:
-                with calling("make a backup"):
+                with calling("create a backup"):
                     last = ""
                     async for part in stub.Backup(BackupRequest(), timeout=_LONG_CALL_S):
                         last = part.WhichOneof("part") or ""
                         write_part(stream, part)
             if last != "trailer":
-                raise CliError("cannot make a backup", "the manager ended before the backup did", "repeat it")
+                raise CliError("cannot create a backup", "the manager sent an incomplete backup", "try again")
             size = stream.tell()
     except OSError as error:
-        raise CliError("cannot write the backup", f"{path}: {error.strerror or error}", "name another file") from error
-    print(f"The state of the cluster is in {path} ({size} bytes).")
-    print("It holds every secret and the cluster's keys in the clear: keep it where only you can read it.")
+        raise CliError(
+            "cannot write the backup", f"{path}: {error.strerror or error}", "choose another file"
+        ) from error
+    print(f"Saved the cluster state to {path} ({size} bytes).")
+    print("The backup contains all secrets and cluster keys unencrypted. Store it securely.")
     return EXIT_OK
 
 
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", type=Path, metavar="FILE", help="a backup")
+    parser.add_argument("file", type=Path, metavar="FILE", help="backup file")
     _add_addresses(parser)
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import calling, daemon
 
-    async def pieces() -> AsyncIterator[RestoreClusterRequest]:
+    async def chunks() -> AsyncIterator[RestoreClusterRequest]:
         from orch_proto.daemon_pb2 import RestoreClusterRequest
 
         with arguments.file.open("rb") as stream:
@@ -163,29 +167,25 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
                 listen_address=arguments.listen_addr,
                 data_path_address=arguments.data_path_addr,
             )
-            while data := stream.read(_PIECE_BYTES):
+            while data := stream.read(_CHUNK_BYTES):
                 yield RestoreClusterRequest(data=data)
 
     if not os.access(arguments.file, os.R_OK):
         raise CliError(
-            "cannot restore", f"{arguments.file} cannot be read", "name a file that orch cluster backup made"
+            "cannot restore", f"{arguments.file} cannot be read", "specify a file created by orch cluster backup"
         )
     async with daemon(arguments.host) as stub:
         with calling("restore the cluster"):
-            answer = await stub.RestoreCluster(pieces(), timeout=_LONG_CALL_S)
-    print(f"Cluster {answer.cluster_id} is restored; this node ({answer.node_id}) is its only manager.")
-    print(
-        "Nodes that know its address come back by themselves; the other managers are workers until they are promoted."
-    )
+            response = await stub.RestoreCluster(chunks(), timeout=_LONG_CALL_S)
+    print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
+    print("Nodes that know this address reconnect automatically. Former managers are workers until promoted.")
     print("Remove the nodes that are gone, to free their names: orch node rm --force ID")
     print("On new hosts, and on workers that know another address, run the command from: orch cluster token worker")
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "join": Verb(_configure_join, _run_join),
-    "unlock": Verb(_configure_unlock, _run_unlock),
-    "recover": Verb(_configure_recover, _run_recover),
-    "backup": Verb(_configure_backup, _run_backup),
-    "restore": Verb(_configure_restore, _run_restore),
-}
+JOIN: Final = CommandHandler(_configure_join, _run_join)
+UNLOCK: Final = CommandHandler(_configure_unlock, _run_unlock)
+RECOVER: Final = CommandHandler(_configure_recover, _run_recover)
+BACKUP: Final = CommandHandler(_configure_backup, _run_backup)
+RESTORE: Final = CommandHandler(_configure_restore, _run_restore)

@@ -1,15 +1,14 @@
-"""``orch cluster token|ca|user``: who may join, the cluster's root certificate, and certificates for people."""
+"""``orch cluster token|ca|user``: join tokens, the root CA and user certificates."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import sys
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 if TYPE_CHECKING:
     from orch_proto.ca_pb2 import RootStatusResponse
@@ -22,8 +21,8 @@ _POLL_S: Final = 0.5
 
 def _configure_token(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("role", choices=("worker", "manager"), metavar="worker|manager")
-    parser.add_argument("--rotate", action="store_true", help="make a new one: the old one admits nobody any more")
-    parser.add_argument("-q", "--quiet", action="store_true", help="print the token alone")
+    parser.add_argument("--rotate", action="store_true", help="replace the token and invalidate the old one")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only the token")
 
 
 async def _run_token(arguments: argparse.Namespace) -> int:
@@ -37,15 +36,15 @@ async def _run_token(arguments: argparse.Namespace) -> int:
     )
     async with authority(arguments.host) as stub:
         with calling(f"{'rotate' if arguments.rotate else 'show'} the join token"):
-            answer = await stub.JoinTokens(request, timeout=CALL_TIMEOUT_S)
-    token = answer.worker if worker else answer.manager
+            response = await stub.JoinTokens(request, timeout=CALL_TIMEOUT_S)
+    token = response.worker if worker else response.manager
     if arguments.quiet:
         print(token)
         return EXIT_OK
     if arguments.rotate:
-        print(f"The old token for {arguments.role}s admits nobody any more; nodes that joined with it stay.\n")
-    address = answer.manager_addresses[0] if answer.manager_addresses else "HOST:2377"
-    print(f"To add a {arguments.role}, run there:\n\n    orch cluster join --token {token} {address}\n")
+        print(f"The old {arguments.role} token is no longer valid. Nodes that have joined are not affected.\n")
+    address = response.manager_addresses[0] if response.manager_addresses else "HOST:2377"
+    print(f"To add a {arguments.role}, run this command on it:\n\n    orch cluster join --token {token} {address}\n")
     return EXIT_OK
 
 
@@ -53,10 +52,10 @@ async def _run_token(arguments: argparse.Namespace) -> int:
 
 
 def _configure_ca(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--rotate", action="store_true", help="change to a fresh root, without downtime")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait until every node has changed")
-    parser.add_argument("-q", "--quiet", action="store_true", help="no progress")
-    parser.add_argument("--status", action="store_true", help="how far a rotation is, instead of the certificate")
+    parser.add_argument("--rotate", action="store_true", help="rotate the root CA without downtime")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the rotation to finish")
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
+    parser.add_argument("--status", action="store_true", help="show the rotation status instead of the certificate")
 
 
 async def _run_ca(arguments: argparse.Namespace) -> int:
@@ -81,22 +80,22 @@ async def _run_ca(arguments: argparse.Namespace) -> int:
 
 
 async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, quiet: bool) -> RootStatusResponse:
-    """Tells each step until the rotation has ended. A node that is down holds it up; that is told as well."""
+    """Reports progress until the rotation finishes, including the nodes that it is waiting for."""
     from orch_cli.queries import CALL_TIMEOUT_S, note
     from orch_cli.reconnect import retrying
     from orch_proto.ca_pb2 import ROOT_PHASE_STEADY, RootStatusRequest
 
-    told = ""
+    previous = ""
     while status.phase != ROOT_PHASE_STEADY:
         line = "; ".join(_describe(status)[-2:])
-        if line != told and not quiet:
+        if line != previous and not quiet:
             note(line)
-        told = line
+        previous = line
         await asyncio.sleep(_POLL_S)
-        doing = "follow the rotation, which goes on by itself (orch cluster ca --status)"
-        status = await retrying(lambda: stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S), doing)
+        action = "follow the rotation, which continues in the background (orch cluster ca --status)"
+        status = await retrying(lambda: stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S), action)
     if not quiet:
-        note("the root was changed; users need new certificates (orch cluster user add), and tokens are new")
+        note("root CA rotated; the join tokens have changed, and users need new certificates (orch cluster user add)")
     return status
 
 
@@ -106,14 +105,14 @@ def _describe(status: RootStatusResponse) -> list[str]:
 
     done = f"{status.nodes_done} of {status.nodes} nodes"
     phases = {
-        ROOT_PHASE_RENEWING: f"rotation 1/2: {done} have a certificate of the new root",
-        ROOT_PHASE_DROPPING: f"rotation 2/2: {done} have forgotten the old root",
+        ROOT_PHASE_RENEWING: f"rotation 1/2: {done} have a certificate from the new root",
+        ROOT_PHASE_DROPPING: f"rotation 2/2: {done} have dropped the old root",
     }
-    lines = [f"root: {status.digest}, until {format_time(status.not_after_unix_ms)}"]
-    lines.append(phases.get(status.phase, "no rotation is under way"))
+    lines = [f"root: {status.digest}, expires {format_time(status.not_after_unix_ms)}"]
+    lines.append(phases.get(status.phase, "no rotation is in progress"))
     if status.phase in phases and status.nodes_waiting:
         waiting = ", ".join(status.nodes_waiting[:5]) + (" ..." if len(status.nodes_waiting) > 5 else "")
-        lines.append(f"waits for {waiting} (a node that never comes back: orch node rm)")
+        lines.append(f"waiting for {waiting} (remove permanently lost nodes with orch node rm)")
     return lines
 
 
@@ -121,9 +120,9 @@ def _describe(status: RootStatusResponse) -> list[str]:
 
 
 def _configure_user(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("action", choices=("add",), metavar="add", help="make a certificate")
-    parser.add_argument("name", metavar="NAME", help="of the user; stands in the audit log")
-    parser.add_argument("--role", choices=("admin", "deploy", "read"), required=True, help="what the user may do")
+    parser.add_argument("action", choices=("add",), metavar="add", help="issue a user certificate")
+    parser.add_argument("name", metavar="NAME", help="user name, as recorded in the audit log")
+    parser.add_argument("--role", choices=("admin", "deploy", "read"), required=True, help="role of the user")
     parser.add_argument(
         "--stack-prefix",
         default="",
@@ -131,16 +130,21 @@ def _configure_user(parser: argparse.ArgumentParser) -> None:
         help="deploy only: limit to the stacks PREFIX, PREFIX-* and PREFIX_*",
     )
     parser.add_argument(
-        "--lifetime", default="30d", metavar="DURATION", help="30d by default; it cannot be called back"
+        "--lifetime",
+        default="30d",
+        metavar="DURATION",
+        help="validity period (default: 30d); the certificate cannot be revoked",
     )
     parser.add_argument(
         "--endpoint",
         action="append",
         default=[],
         metavar="HOST[:PORT]",
-        help="where managers are reached; repeat for more",
+        help="manager address (repeatable)",
     )
-    parser.add_argument("-o", "--output", default="", metavar="FILE", help="by default NAME.orch-context; - is stdout")
+    parser.add_argument(
+        "-o", "--output", default="", metavar="FILE", help="output file, or - for stdout (default: NAME.orch-context)"
+    )
 
 
 async def _run_user(arguments: argparse.Namespace) -> int:
@@ -157,7 +161,7 @@ async def _run_user(arguments: argparse.Namespace) -> int:
     try:
         lifetime_ms = parse_duration_ms(arguments.lifetime)
     except ValueError as error:
-        raise UsageError(f"cannot read the lifetime {arguments.lifetime!r}", str(error), "write 30d or 12h") from error
+        raise UsageError(f"invalid lifetime {arguments.lifetime!r}", str(error), "use 30d or 12h") from error
     key = new_key()
     request = ca.IssueUserCertificateRequest(
         csr_pem=new_request(key),
@@ -167,12 +171,12 @@ async def _run_user(arguments: argparse.Namespace) -> int:
         lifetime_ms=lifetime_ms,
     )
     async with authority(arguments.host) as stub:
-        with calling(f"make a certificate for {arguments.name}"):
+        with calling(f"issue a certificate for {arguments.name}"):
             issued = await stub.IssueUserCertificate(request, timeout=CALL_TIMEOUT_S)
             named = arguments.endpoint or (await stub.JoinTokens(ca.JoinTokensRequest())).manager_addresses
     if not named:
         raise CliError(
-            "cannot make the context", "no manager has said where it is reached", "name one: --endpoint HOST"
+            "cannot create the context", "no manager advertises an address", "specify one with --endpoint HOST"
         )
     name = check_name("".join(each if each.isalnum() or each in "_.-" else "-" for each in arguments.name))
     context = Context(
@@ -185,12 +189,10 @@ async def _run_user(arguments: argparse.Namespace) -> int:
     )
     path = arguments.output or f"{name}.orch-context"
     write_context(context, path)
-    note(f"valid until {format_time(issued.not_after_unix_ms)}; there: orch context import NAME {path}")
+    note(f"valid until {format_time(issued.not_after_unix_ms)}; to use it, run: orch context import NAME {path}")
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "token": Verb(_configure_token, _run_token),
-    "ca": Verb(_configure_ca, _run_ca),
-    "user": Verb(_configure_user, _run_user),
-}
+TOKEN: Final = CommandHandler(_configure_token, _run_token)
+CA: Final = CommandHandler(_configure_ca, _run_ca)
+USER: Final = CommandHandler(_configure_user, _run_user)

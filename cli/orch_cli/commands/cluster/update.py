@@ -1,14 +1,13 @@
-"""``orch cluster update``: what holds for the whole cluster."""
+"""``orch cluster update``: changes cluster-wide settings."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
 from typing import Final
 
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 
 def _duration_ms(text: str) -> int:
@@ -23,20 +22,32 @@ def _duration_ms(text: str) -> int:
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     add_policy_flags(parser)
     parser.add_argument(
-        "--cert-expiry", type=_duration_ms, default=None, metavar="DURATION", help="life of nodes' certificates (90d)"
+        "--cert-expiry",
+        type=_duration_ms,
+        default=None,
+        metavar="DURATION",
+        help="validity period of node certificates (default: 90d)",
     )
     parser.add_argument(
         "--dispatcher-heartbeat",
         type=_duration_ms,
         default=None,
         metavar="DURATION",
-        help="time between heartbeats of nodes (5s); a node is down after three",
+        help="node heartbeat interval (default: 5s); a node is down after three missed heartbeats",
     )
     parser.add_argument(
-        "--task-history-limit", type=int, default=None, metavar="COUNT", help="old tasks kept per slot (5)"
+        "--task-history-limit",
+        type=int,
+        default=None,
+        metavar="COUNT",
+        help="number of old tasks to keep per slot (default: 5)",
     )
     parser.add_argument(
-        "--data-path-port", type=int, default=None, metavar="PORT", help="UDP port for traffic between tasks (4789)"
+        "--data-path-port",
+        type=int,
+        default=None,
+        metavar="PORT",
+        help="UDP port for traffic between tasks (default: 4789)",
     )
 
 
@@ -46,16 +57,16 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
-    wanted = (
+    settings = (
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
         arguments.task_history_limit,
         arguments.data_path_port,
     )
-    if all(value is None for value in wanted) and not has_policy_flags(arguments):
-        raise UsageError("cannot update the cluster", "nothing to change was named", "see orch cluster update --help")
+    if all(value is None for value in settings) and not has_policy_flags(arguments):
+        raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
     async with control(arguments.host) as stub:
-        with calling("ask for the state of the cluster"):
+        with calling("read the cluster state"):
             info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
         spec = info.cluster.spec
         apply_policy_flags(arguments, spec.policy)
@@ -79,4 +90,4 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {"update": Verb(_configure_update, _run_update)}
+UPDATE: Final = CommandHandler(_configure_update, _run_update)

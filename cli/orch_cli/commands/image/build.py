@@ -1,6 +1,6 @@
-"""``orch image build``, also ``orch build``: an image from a Dockerfile.
+"""``orch image build`` and ``orch build``: builds an image from a Dockerfile.
 
-Imported each time an image is built: see `orch_cli.build`.
+This module is on the fast path described in `orch_cli.build`, so its imports must stay cheap.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ import sys
 
 from orch_cli.build import local
 from orch_cli.build.progress import make_progress
-from orch_cli.build.request import IMAGE, Build, check_text, is_remote, read_bytes
+from orch_cli.build.request import decode_dockerfile, read_bytes
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_model.build.session import DOCKERFILE_BYTES_MAX
+from orch_model.build.spec import IMAGE, Build, is_remote
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,21 +29,21 @@ _EPOCH = "SOURCE_DATE_EPOCH"
 
 
 def run(arguments: Namespace) -> int | Coroutine[Any, Any, int]:
-    """Build, and print the image's id."""
-    wished = wish(arguments)
+    """Builds the image and prints its ID."""
+    spec = build_spec(arguments)
     progress = make_progress("quiet" if arguments.quiet else arguments.progress)
     connection = None if arguments.node else local.connect(arguments.host)
     if connection is None:
-        return _run_elsewhere(arguments, wished, progress)
-    return _finish(arguments, local.build_here(connection, wished, progress))
+        return _run_remotely(arguments, spec, progress)
+    return _finish(arguments, local.build_locally(connection, spec, progress))
 
 
-async def _run_elsewhere(arguments: Namespace, wished: Build, progress: Progress | None) -> int:
+async def _run_remotely(arguments: Namespace, spec: Build, progress: Progress | None) -> int:
     from orch_cli.build.relayed import build_through_manager
     from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
-        return _finish(arguments, await build_through_manager(stub, wished, arguments.node, progress))
+        return _finish(arguments, await build_through_manager(stub, spec, arguments.node, progress))
 
 
 def _finish(arguments: Namespace, identifier: str) -> int:
@@ -57,16 +58,20 @@ def _finish(arguments: Namespace, identifier: str) -> int:
     return EXIT_OK
 
 
-def wish(arguments: Namespace) -> Build:
-    """What the arguments ask for.
+def build_spec(arguments: Namespace) -> Build:
+    """Returns the build that the arguments describe.
 
     Raises:
-        CliError: a file that they name cannot be read.
-        UsageError: they make no sense.
+        CliError: an input file cannot be read.
+        UsageError: the arguments are invalid.
     """
     if arguments.path == "-":
         if arguments.file:
-            raise UsageError("--file does not go with -", "the Dockerfile comes from standard input", "leave out one")
+            raise UsageError(
+                "--file cannot be used with the context -",
+                "the Dockerfile comes from standard input",
+                "remove one of them",
+            )
         context, dockerfile, inline = "", "", _standard_input()
     elif is_remote(arguments.path):
         context = arguments.path
@@ -92,12 +97,16 @@ def wish(arguments: Namespace) -> Build:
         cache_from=[_cache_image(text) for text in arguments.cache_from],
         pull=arguments.pull,
         allow=_split(arguments.allow),
-        **(_rare(arguments) if arguments.ssh or arguments.add_host or arguments.shm_size or arguments.ulimit else {}),
+        **(
+            _extra_options(arguments)
+            if arguments.ssh or arguments.add_host or arguments.shm_size or arguments.ulimit
+            else {}
+        ),
     )
 
 
-def _rare(arguments: Namespace) -> dict[str, Any]:
-    """Options whose reading takes modules that a plain build does without."""
+def _extra_options(arguments: Namespace) -> dict[str, Any]:
+    """Parses the options that need slow imports."""
     from orch_cli.build.ssh import read_agents
     from orch_compose.syntax.short_forms import parse_extra_host
     from orch_compose.syntax.units import parse_size_bytes
@@ -110,7 +119,7 @@ def _rare(arguments: Namespace) -> dict[str, Any]:
             "ulimits": dict(_ulimit(text) for text in arguments.ulimit),
         }
     except ValueError as error:
-        raise UsageError("cannot understand the options of the build", str(error), "see orch build --help") from error
+        raise UsageError("invalid build options", str(error), "see orch build --help") from error
 
 
 def _ulimit(text: str) -> tuple[str, list[int]]:
@@ -119,7 +128,7 @@ def _ulimit(text: str) -> tuple[str, list[int]]:
     try:
         return name, [int(soft), int(hard or soft)]
     except ValueError:
-        raise ValueError(f"--ulimit {text} is no limit; write NAME=SOFT or NAME=SOFT:HARD") from None
+        raise ValueError(f"--ulimit {text} is not a valid limit; use NAME=SOFT or NAME=SOFT:HARD") from None
 
 
 def _split(values: list[str]) -> list[str]:
@@ -127,12 +136,14 @@ def _split(values: list[str]) -> list[str]:
 
 
 def _cache_image(text: str) -> str:
-    """An image's name, also in the form of docker buildx: ``type=registry,ref=NAME``."""
+    """Returns the image in a ``--cache-from`` value: a plain name, or buildx's ``type=registry,ref=NAME``."""
     if "=" not in text:
         return text
     options = dict(item.partition("=")[::2] for item in text.split(","))
     if options.get("type") != "registry" or not options.get("ref"):
-        raise UsageError(f"--cache-from {text}", "images alone are caches", "write --cache-from NAME:TAG")
+        raise UsageError(
+            f"--cache-from {text}", "only images are supported as cache sources", "use --cache-from NAME:TAG"
+        )
     return options["ref"]
 
 
@@ -141,13 +152,13 @@ def _named(text: str) -> tuple[str, str]:
     if value.startswith(IMAGE) or is_remote(value):
         return name, value
     if "://" in value or not value:
-        why = "a context is a folder, a Git URL or an image"
-        raise UsageError(f"--build-context {text}", why, f"write NAME=FOLDER or NAME={IMAGE}IMAGE")
+        why = "a context must be a directory, a Git URL or an image"
+        raise UsageError(f"--build-context {text}", why, f"use NAME=DIRECTORY or NAME={IMAGE}IMAGE")
     return name, os.path.abspath(value)
 
 
 def _dockerfile(path: str, context: str) -> tuple[str, str]:
-    """The Dockerfile's path, relative to the working folder as docker's; or its text from standard input."""
+    """Returns the Dockerfile's path and inline text. As in Docker, the working directory is searched first."""
     if not path:
         return "", ""
     if path == "-":
@@ -157,17 +168,17 @@ def _dockerfile(path: str, context: str) -> tuple[str, str]:
 
 
 def _standard_input() -> str:
-    """The Dockerfile that stands there."""
+    """Reads a Dockerfile from standard input."""
     data = sys.stdin.buffer.read(DOCKERFILE_BYTES_MAX + 1)
     if len(data) > DOCKERFILE_BYTES_MAX:
-        raise UsageError("cannot build with standard input", "it is larger than 1 MiB", "give a Dockerfile")
-    return check_text(data, "standard input")
+        raise UsageError("cannot build with standard input", "it is larger than 1 MiB", "pass a Dockerfile")
+    return decode_dockerfile(data, "standard input")
 
 
 def _pair(text: str, what: str) -> tuple[str, str]:
     name, _, value = text.partition("=")
     if not name:
-        raise UsageError(f"cannot read the {what} {text!r}", "the name is missing", "write NAME=VALUE")
+        raise UsageError(f"invalid {what} {text!r}", "the name is missing", "use NAME=VALUE")
     return name, value
 
 
@@ -182,16 +193,14 @@ def _build_args(values: list[str]) -> dict[str, str]:
 
 
 def _secrets(values: list[str]) -> dict[str, bytes]:
-    """The contents of ``--secret``, by id."""
+    """Reads the data of each ``--secret``, by ID."""
     result = {}
     for text in values:
         options = dict(item.partition("=")[::2] for item in text.split(","))
         path = options.pop("src", "") or options.pop("source", "")
         identifier, variable, kind = options.pop("id", ""), options.pop("env", ""), options.pop("type", "")
         if options or not identifier or (path and variable) or kind not in ("", "file", "env"):
-            raise UsageError(
-                f"--secret {text} is not understood", "", "write id=ID,src=FILE or id=ID,env=NAME or id=ID alone"
-            )
+            raise UsageError(f"invalid --secret {text}", "", "use id=ID,src=FILE or id=ID,env=NAME or id=ID")
         if kind == "env" and path:
             path, variable = "", path
         if not path and not variable:
@@ -202,5 +211,9 @@ def _secrets(values: list[str]) -> dict[str, bytes]:
             os.environ[variable].encode() if variable else read_bytes(path, _SECRET_BYTES, "check the path")
         )
     if sum(map(len, result.values())) > _SECRETS_BYTES:
-        raise UsageError("the secrets are too large", f"together {_SECRETS_BYTES} bytes are the most", "give less")
+        raise UsageError(
+            "the secrets are too large",
+            f"the limit is {_SECRETS_BYTES} bytes in total",
+            "pass fewer or smaller secrets",
+        )
     return result

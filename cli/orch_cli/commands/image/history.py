@@ -1,4 +1,4 @@
-"""``orch image history``: what made each layer of an image."""
+"""``orch image history``: shows the instruction that created each layer."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from datetime import datetime
 from typing import Any, Final
 
 from orch_cli.errors import EXIT_OK
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
-from orch_cli.verbs import Verb
 
-HISTORY: Final = Listing(
+_HISTORY_COLUMNS: Final = Listing(
     columns=(("CreatedSince", "CREATED"), ("CreatedBy", "CREATED BY"), ("Size", "SIZE"), ("Comment", "COMMENT")),
     quiet="CreatedBy",
     extra=(("CreatedAt", "CREATED AT"),),
@@ -22,40 +22,40 @@ _CREATED_BY_CHARACTERS: Final = 60
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="IMAGE")
-    parser.add_argument("--node", default="", metavar="NODE", help="ask this node; else one that has it")
+    parser.add_argument("--node", default="", metavar="NODE", help="node to use (default: any that has the image)")
     add_list_options(parser, no_trunc=True)
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import ask_nodes
+    from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
     from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 
     async with control(arguments.host) as stub:
         call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.reference))
-        answers = await ask_nodes(stub, call, arguments.node, f"show the history of {arguments.reference}")
-    found = answers[0].result.image_inspect
+        responses = await call_nodes(stub, call, arguments.node, f"show the history of {arguments.reference}")
+    found = responses[0].result.image_inspect
     rows = history_rows(json.loads(found.config_json or b"{}"), found.layer_bytes, no_trunc=arguments.no_trunc)
-    print_listing(HISTORY, rows, arguments)
+    print_listing(_HISTORY_COLUMNS, rows, arguments)
     return EXIT_OK
 
 
 def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_trunc: bool) -> list[dict[str, str]]:
-    """What made each layer, the newest first. Layers that no instruction speaks of are shown as such."""
+    """Returns a row per history entry, newest first. Layers without an entry are shown as ``<missing>``."""
     from orch_cli.output.units import format_ago, format_size, format_time
 
     sizes = iter(layer_bytes)
     rows = []
     for step in config.get("history") or []:
         created_ms = _unix_ms(step.get("created", ""))
-        by = " ".join(step.get("created_by", "").split())
-        if not no_trunc and len(by) > _CREATED_BY_CHARACTERS:
-            by = f"{by[: _CREATED_BY_CHARACTERS - 1]}…"
+        created_by = " ".join(step.get("created_by", "").split())
+        if not no_trunc and len(created_by) > _CREATED_BY_CHARACTERS:
+            created_by = f"{created_by[: _CREATED_BY_CHARACTERS - 1]}…"
         rows.append(
             {
                 "CreatedSince": format_ago(created_ms) if created_ms else "",
                 "CreatedAt": format_time(created_ms) if created_ms else "",
-                "CreatedBy": by,
+                "CreatedBy": created_by,
                 "Size": format_size(0 if step.get("empty_layer") else next(sizes, 0)),
                 "Comment": step.get("comment", ""),
             }
@@ -72,4 +72,4 @@ def _unix_ms(rfc3339: str) -> int:
         return 0
 
 
-VERBS: Final[Mapping[str, Verb]] = {"history": Verb(_configure_history, _run_history)}
+HISTORY: Final = CommandHandler(_configure_history, _run_history)

@@ -1,27 +1,23 @@
-"""``orch image``: images on the nodes."""
+"""``orch image ls|inspect|rm|prune|tag`` and ``orch builder prune``: manages the images stored on nodes."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import sys
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
 
 from orch_cli.build import options as build_options
 from orch_cli.commands.image import build
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
+from orch_cli.errors import EXIT_OK, CliError, UsageError, format_error
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-from orch_cli.verbs import Verb
 from orch_model.nodes import call_timeout_s
-from orch_proto import defaults
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2 import NodeResponse
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import ImagePruneCall, ImageSummary, NodeCall, RelayCall
+    from orch_proto.node_pb2 import ImagePruneCall, ImageSummary, NodeCall
 
 IMAGES: Final = Listing(
     columns=(
@@ -42,29 +38,30 @@ IMAGES: Final = Listing(
 )
 
 
-async def ask_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, doing: str) -> list[NodeResponse]:
-    """Asks one node or all; answers with errors are told on standard error and left out.
+async def call_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, action: str) -> list[NodeResponse]:
+    """Calls one node or all nodes and returns the successful responses. Prints failures to standard error.
 
     Raises:
-        OrchError: when all that answered failed alike.
+        OrchError: the call failed on every node.
+        CliError: no node is ready.
     """
     from orch_cli.connection import calling
     from orch_proto.control_pb2 import CallNodesRequest
     from orch_rpc.errors import from_call_error
 
-    with calling(doing):
-        answer = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=call_timeout_s(call) + 5)
-    good = [item for item in answer.answers if not item.result.HasField("error")]
-    bad = [item for item in answer.answers if item.result.HasField("error")]
-    if bad and not good:
-        raise from_call_error(bad[0].result.error.code, bad[0].result.error.message)
-    if not good:
-        raise CliError(f"cannot {doing}", "no node is ready", "`orch node ls` shows the nodes")
-    for item in bad:
+    with calling(action):
+        response = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=call_timeout_s(call) + 5)
+    succeeded = [item for item in response.answers if not item.result.HasField("error")]
+    failed = [item for item in response.answers if item.result.HasField("error")]
+    if failed and not succeeded:
+        raise from_call_error(failed[0].result.error.code, failed[0].result.error.message)
+    if not succeeded:
+        raise CliError(f"cannot {action}", "no node is ready", "`orch node ls` shows the nodes")
+    for item in failed:
         if item.result.error.code != "NOT_FOUND":
             error = from_call_error(item.result.error.code, item.result.error.message)
             print(format_error(f"node {item.node_hostname}: {error.what}", error.why, error.advice), file=sys.stderr)
-    return good
+    return succeeded
 
 
 # ---- ls, inspect -------------------------------------------------------------------------------------
@@ -72,7 +69,7 @@ async def ask_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, doing: st
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("repository", metavar="REPOSITORY[:TAG]", nargs="?", default="")
-    parser.add_argument("--node", default="", metavar="NODE", help="one node's images; else of all nodes")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
     add_list_options(parser, no_trunc=True)
 
 
@@ -81,11 +78,11 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     from orch_proto.node_pb2 import ImageListCall, NodeCall
 
     async with control(arguments.host) as stub:
-        answers = await ask_nodes(stub, NodeCall(image_list=ImageListCall()), arguments.node, "list the images")
+        responses = await call_nodes(stub, NodeCall(image_list=ImageListCall()), arguments.node, "list the images")
     rows = []
-    for answer in answers:
-        for image in answer.result.image_list.images:
-            rows.extend(image_rows(image, answer.node_hostname or answer.node_id, no_trunc=arguments.no_trunc))
+    for response in responses:
+        for image in response.result.image_list.images:
+            rows.extend(image_rows(image, response.node_hostname or response.node_id, no_trunc=arguments.no_trunc))
     if arguments.repository:
         name, tag = _split_tag(arguments.repository)
         rows = [row for row in rows if row["Repository"] == name and tag in ("", row["Tag"])]
@@ -95,19 +92,19 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _split_tag(reference: str) -> tuple[str, str]:
-    """Name and tag; a colon before a slash belongs to a registry's port."""
+    """Splits a reference into name and tag. A colon before a slash introduces a registry port."""
     name, colon, tag = reference.rpartition(":")
     return (name, tag) if colon and "/" not in tag else (reference, "")
 
 
 def image_rows(image: ImageSummary, node: str, *, no_trunc: bool) -> list[dict[str, str]]:
-    """One row per name; an image without a name has one too."""
+    """Returns one row per name of the image, or a single row if it has no name."""
     from orch_cli.output.units import format_ago, format_size, format_time
 
     rows = []
     tagged = [reference for reference in image.references if "@" not in reference]
     repositories = {reference.rpartition(":")[0] for reference in tagged}
-    # A digest that a registry knows the image by has a row only where no tag stands for it.
+    # A digest reference gets a row only if its repository has no tag.
     by_digest = {reference.partition("@")[0] for reference in image.references if "@" in reference} - repositories
     for reference in [*tagged, *(f"{name}:<none>" for name in sorted(by_digest))] or ["<none>:<none>"]:
         name, tag = _split_tag(reference)
@@ -130,7 +127,7 @@ def image_rows(image: ImageSummary, node: str, *, no_trunc: bool) -> list[dict[s
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="IMAGE", nargs="+")
-    parser.add_argument("--node", default="", metavar="NODE", help="ask this node; else all")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -144,223 +141,19 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     found: dict[tuple[str, str], dict[str, object]] = {}
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
-            for answer in await ask_nodes(stub, call, arguments.node, f"inspect the image {reference}"):
-                result = answer.result.image_inspect
+            for response in await call_nodes(stub, call, arguments.node, f"inspect the image {reference}"):
+                result = response.result.image_inspect
                 entry = found.setdefault((reference, result.image.id), {**to_json(result.image), "nodes": []})
                 nodes = entry["nodes"]
                 assert isinstance(nodes, list)
-                nodes.append(answer.node_hostname)
+                nodes.append(response.node_hostname)
                 entry["config"] = json.loads(result.config_json or b"{}")
 
-        status = await for_each(arguments.references, one)
+        status = await for_each(arguments.references, handle)
     print(json.dumps(list(found.values()), indent=4, ensure_ascii=False))
     return status
-
-
-# ---- pull, push --------------------------------------------------------------------------------------------
-
-
-def _configure_pull(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="NAME[:TAG|@DIGEST]")
-    parser.add_argument("-q", "--quiet", action="store_true", help="print the name alone")
-    parser.add_argument("--node", default="", metavar="NODE", help="to this node; else to the manager's own")
-    parser.add_argument(
-        "--platform", default="", metavar="OS/ARCH[/VARIANT]", help="default: the best one that the node runs"
-    )
-
-
-async def _run_pull(arguments: argparse.Namespace) -> int:
-    from orch_compose.syntax.short_forms import check_reference
-    from orch_proto.node_pb2 import ImagePullCall, RelayCall
-
-    if problem := check_reference(arguments.reference):
-        raise UsageError(f"{arguments.reference!r} is no name of an image", problem, "write name:tag")
-    call = RelayCall(image_pull=ImagePullCall(reference=arguments.reference, platform=arguments.platform))
-    await _send(arguments, call, iter(()), f"pull {arguments.reference}")
-    print(arguments.reference)
-    return EXIT_OK
-
-
-def _configure_push(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("reference", metavar="NAME[:TAG]")
-    parser.add_argument("-q", "--quiet", action="store_true", help="print the name alone")
-    parser.add_argument("--node", default="", metavar="NODE", help="from this node; else from one that has it")
-    parser.add_argument(
-        "--to-cluster", action="store_true", help="to the nodes that lack it, and to no registry; layers they have stay"
-    )
-
-
-async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.deploy.delivery import deliver_image
-
-    async with control(arguments.host) as stub:
-        delivered = await deliver_image(stub, arguments.reference, node=arguments.node, quiet=arguments.quiet)
-    if not delivered.got_it and not delivered.failed and not arguments.quiet:
-        print(f"all {len(delivered.had_it)} ready nodes have it already", file=sys.stderr)
-    print(arguments.reference)
-    return EXIT_ERROR if delivered.failed else EXIT_OK
-
-
-async def _run_push(arguments: argparse.Namespace) -> int:
-    if arguments.to_cluster:
-        return await _run_push_to_cluster(arguments)
-    from orch_cli.connection import control
-    from orch_proto.node_pb2 import ImageInspectCall, ImagePushCall, NodeCall, RelayCall
-
-    doing = f"push {arguments.reference}"
-    async with control(arguments.host) as stub:
-        call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.reference))
-        holders = await ask_nodes(stub, call, arguments.node, doing)
-    if len({holder.result.image_inspect.image.id for holder in holders}) > 1:
-        names = ", ".join(holder.node_hostname for holder in holders)
-        why = f"it is not the same image on {names}"
-        raise CliError(f"cannot {doing}", why, "name the node that has the right one: --node NODE")
-    arguments.node = holders[0].node_id
-    await _send(arguments, RelayCall(image_push=ImagePushCall(reference=arguments.reference)), iter(()), doing)
-    print(arguments.reference)
-    return EXIT_OK
-
-
-# ---- save -------------------------------------------------------------------------------------
-
-
-def _configure_save(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="IMAGE", nargs="+", help="names or ids; layers in common are kept once")
-    parser.add_argument("-o", "--output", default="", metavar="FILE", help="to this file; else to standard output")
-    parser.add_argument("--node", default="", metavar="NODE", help="from this node; else from one that has the first")
-
-
-async def _run_save(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.deploy.delivery import tagged_last
-    from orch_cli.deploy.transfer import send_to_node
-    from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, NodeCall, RelayCall
-
-    doing = f"save {' '.join(arguments.references)}"
-    if not arguments.output and sys.stdout.isatty():
-        raise UsageError("standard output is a terminal", "an archive goes there", "write -o FILE, or use a pipe")
-    async with control(arguments.host) as stub:
-        question = NodeCall(image_inspect=ImageInspectCall(reference=arguments.references[0]))
-        holders = await ask_nodes(stub, question, arguments.node, doing)
-        call = RelayCall(image_save=ImageSaveCall(references=arguments.references))
-        with _whole_file(arguments.output) as file:
-            await send_to_node(stub, call, iter(()), doing=doing, node=tagged_last(holders).node_id, take=file.write)
-    return EXIT_OK
-
-
-@contextlib.contextmanager
-def _whole_file(path: str) -> Iterator[BinaryIO]:
-    """A file that is there when all of it was written; standard output for an empty path."""
-    if not path:
-        yield sys.stdout.buffer
-        sys.stdout.buffer.flush()
-        return
-    try:
-        with tempfile.NamedTemporaryFile(dir=Path(path).absolute().parent, prefix=".orch-save-", delete=False) as file:
-            try:
-                yield file  # type: ignore[misc]  # a wrapper of a BinaryIO
-            except BaseException:
-                Path(file.name).unlink(missing_ok=True)
-                raise
-        Path(file.name).replace(path)
-    except OSError as error:
-        raise CliError(f"cannot write {path}", error.strerror or str(error), "check the path") from error
-
-
-# ---- load, import -----------------------------------------------------------------------------
-
-
-def _chunks(stream: BinaryIO, name: str) -> Iterator[bytes]:
-    """A stream in pieces of a relay frame."""
-    with stream:
-        while True:
-            try:
-                chunk = stream.read(defaults.RELAY_CHUNK_BYTES)
-            except OSError as error:
-                raise CliError(f"cannot read {name}", error.strerror or str(error)) from error
-            if not chunk:
-                return
-            yield chunk
-
-
-def _open(path: str) -> BinaryIO:
-    if path == "-":
-        if sys.stdin.isatty():
-            raise UsageError(
-                "standard input is a terminal", "an archive is expected there", "name a file, or use a pipe"
-            )
-        return sys.stdin.buffer
-    try:
-        return open(path, "rb")
-    except OSError as error:
-        raise CliError(f"cannot read {path}", error.strerror or str(error), "check the path") from error
-
-
-def _configure_load(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "archive", metavar="FILE", nargs="?", default="", help="an archive of docker save, or an OCI layout"
-    )
-    parser.add_argument("-i", "--input", default="", metavar="FILE", help="the same; else standard input")
-    parser.add_argument("-q", "--quiet", action="store_true", help="no progress")
-    parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on the manager's own")
-
-
-async def _run_load(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import ImageLoadCall, RelayCall
-
-    path = arguments.input or arguments.archive or "-"
-    stream = _open(path)
-    images = await _send(arguments, RelayCall(image_load=ImageLoadCall()), _chunks(stream, path), f"load {path}")
-    for image in images:
-        for reference in image.references or [image.id]:
-            print(f"Loaded image: {reference}")
-    return EXIT_OK
-
-
-def _configure_import(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("archive", metavar="FILE", help="tar of a root file system; - is standard input")
-    parser.add_argument("reference", metavar="REPOSITORY[:TAG]")
-    parser.add_argument(
-        "-c",
-        "--change",
-        action="append",
-        default=[],
-        metavar="INSTRUCTION",
-        help="a Dockerfile instruction for the image's settings",
-    )
-    parser.add_argument("--platform", default="", metavar="OS/ARCH[/VARIANT]", help="default: that of the node")
-    parser.add_argument("-q", "--quiet", action="store_true", help="no progress")
-    parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on the manager's own")
-
-
-async def _run_import(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import ImageImportCall, RelayCall
-
-    stream = _open(arguments.archive)
-    call = RelayCall(
-        image_import=ImageImportCall(
-            reference=arguments.reference, changes=arguments.change, platform=arguments.platform
-        )
-    )
-    for image in await _send(arguments, call, _chunks(stream, arguments.archive), f"import {arguments.archive}"):
-        print(image.id)
-    return EXIT_OK
-
-
-async def _send(
-    arguments: argparse.Namespace, call: RelayCall, chunks: Iterator[bytes], doing: str
-) -> list[ImageSummary]:
-    from orch_cli.connection import control
-    from orch_cli.deploy.transfer import send_to_node
-    from orch_cli.output.transfers import TransferDisplay
-
-    display = TransferDisplay(sys.stderr, quiet=arguments.quiet)
-    async with control(arguments.host) as stub:
-        result = await send_to_node(stub, call, chunks, doing=doing, node=arguments.node, display=display)
-    return list(result.images)
 
 
 # ---- rm, tag -----------------------------------------------------------------------------------------
@@ -368,8 +161,8 @@ async def _send(
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="IMAGE", nargs="+")
-    parser.add_argument("-f", "--force", action="store_true", help="also what ended tasks still use")
-    parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on all")
+    parser.add_argument("-f", "--force", action="store_true", help="remove the image even if stopped tasks use it")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -379,33 +172,31 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
     async with control(arguments.host) as stub:
 
-        async def one(reference: str) -> None:
+        async def handle(reference: str) -> None:
             call = NodeCall(image_remove=ImageRemoveCall(reference=reference, force=arguments.force))
-            for answer in await ask_nodes(stub, call, arguments.node, f"remove the image {reference}"):
-                for name in answer.result.image_remove.untagged:
+            for response in await call_nodes(stub, call, arguments.node, f"remove the image {reference}"):
+                for name in response.result.image_remove.untagged:
                     print(f"Untagged: {name}")
-                for identifier in answer.result.image_remove.deleted:
+                for identifier in response.result.image_remove.deleted:
                     print(f"Deleted: {identifier}")
 
-        return await for_each(arguments.references, one)
+        return await for_each(arguments.references, handle)
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "-a", "--all", action="store_true", help="also images that have a name, and the build cache; else those without"
-    )
-    parser.add_argument("-f", "--force", action="store_true", help="as docker's; orch does not ask in any case")
-    parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on all")
+    parser.add_argument("-a", "--all", action="store_true", help="also remove unused tagged images and the build cache")
+    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
     from orch_proto.node_pb2 import ImagePruneCall
 
-    return await prune_nodes(arguments, [ImagePruneCall(all=arguments.all)], "remove the images that nothing wants")
+    return await prune_nodes(arguments, [ImagePruneCall(all=arguments.all)], "remove unused images")
 
 
-async def prune_nodes(arguments: argparse.Namespace, wishes: Sequence[ImagePruneCall], doing: str) -> int:
-    """Has one node or all ready ones remove what the calls say, one after the other, and prints what went."""
+async def prune_nodes(arguments: argparse.Namespace, prune_calls: Sequence[ImagePruneCall], action: str) -> int:
+    """Runs the prune calls on one node or on all ready nodes, and prints what was removed."""
     from orch_cli.connection import control
     from orch_cli.deploy.transfer import send_to_node
     from orch_cli.output.units import format_size
@@ -426,26 +217,38 @@ async def prune_nodes(arguments: argparse.Namespace, wishes: Sequence[ImagePrune
                 node.id: node.description.hostname for node in nodes if node.status.state == NodeState.NODE_STATE_READY
             }
 
-        async def one(node_id: str) -> None:
-            what = f"{doing} on node {names[node_id]}"
-            for wish in wishes:
-                call = RelayCall(image_prune=wish)
-                pruned = (await send_to_node(stub, call, iter(()), doing=what, node=node_id)).image_prune
+        async def handle(node_id: str) -> None:
+            what = f"{action} on node {names[node_id]}"
+            for prune_call in prune_calls:
+                call = RelayCall(image_prune=prune_call)
+                pruned = (await send_to_node(stub, call, iter(()), action=what, node=node_id)).image_prune
                 freed.append(pruned.freed_bytes)
                 for name in pruned.untagged:
                     print(f"Untagged: {name} ({names[node_id]})")
                 for identifier in pruned.deleted:
                     print(f"Deleted: {identifier} ({names[node_id]})", flush=True)
 
-        status = await for_each(list(names), one)
+        status = await for_each(list(names), handle)
     print(f"Freed: {format_size(sum(freed))}")
     return status
+
+
+def _configure_prune_cache(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("-a", "--all", action="store_true", help="ignored: all unused cache entries are removed")
+    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+
+
+async def _run_prune_cache(arguments: argparse.Namespace) -> int:
+    from orch_proto.node_pb2 import ImagePruneCall
+
+    return await prune_nodes(arguments, [ImagePruneCall(only_build_cache=True)], "remove the build cache")
 
 
 def _configure_tag(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("source", metavar="IMAGE")
     parser.add_argument("target", metavar="NAME[:TAG]")
-    parser.add_argument("--node", default="", metavar="NODE", help="on this node; else on all that have it")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
 
 
 async def _run_tag(arguments: argparse.Namespace) -> int:
@@ -454,22 +257,16 @@ async def _run_tag(arguments: argparse.Namespace) -> int:
     from orch_compose.syntax.short_forms import check_reference
 
     if problem := check_reference(arguments.target):
-        raise UsageError(f"{arguments.target!r} is no name of an image", problem, "write name:tag")
+        raise UsageError(f"{arguments.target!r} is not a valid image name", problem, "use name:tag")
     async with control(arguments.host) as stub:
         await tag_image(stub, arguments.source, arguments.target, arguments.node)
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "ls": Verb(_configure_ls, _run_ls),
-    "pull": Verb(_configure_pull, _run_pull),
-    "push": Verb(_configure_push, _run_push),
-    "load": Verb(_configure_load, _run_load),
-    "save": Verb(_configure_save, _run_save),
-    "import": Verb(_configure_import, _run_import),
-    "build": Verb(build_options.configure, build.run),
-    "inspect": Verb(_configure_inspect, _run_inspect),
-    "tag": Verb(_configure_tag, _run_tag),
-    "rm": Verb(_configure_rm, _run_rm),
-    "prune": Verb(_configure_prune, _run_prune),
-}
+LS: Final = CommandHandler(_configure_ls, _run_ls)
+BUILD: Final = CommandHandler(build_options.configure, build.run)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+TAG: Final = CommandHandler(_configure_tag, _run_tag)
+RM: Final = CommandHandler(_configure_rm, _run_rm)
+PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
+PRUNE_CACHE: Final = CommandHandler(_configure_prune_cache, _run_prune_cache)

@@ -20,6 +20,7 @@ from orch_cli.errors import (
     UsageError,
     format_error,
 )
+from orch_cli.handler import CommandHandler
 from orch_compose.loader import LoadedStack, load_stack
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.units import parse_duration_ms
@@ -30,8 +31,8 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2 import ApplyStackRequest, ApplyStackResponse, ObjectChange
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-SOURCE_BYTES: Final = 256 * 1024  # a longer stack file is not sent for the history
-APPLY_TIMEOUT_S: Final = 30.0  # the manager asks the nodes for images, then writes
+SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
+APPLY_TIMEOUT_S: Final = 30.0  # includes the time that the manager needs to resolve images
 LOG_LINES: Final = 10
 
 
@@ -46,17 +47,16 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
         f"default $ORCH_MONITOR or {defaults.UPDATE_MONITOR_MS // 1000}s",
     )
     parser.add_argument(
-        "--with-registry-auth", action="store_true", help="nodes pull with the logins that docker login left here"
+        "--with-registry-auth", action="store_true", help="send the local docker login credentials to the nodes"
     )
     parser.add_argument(
-        "--resolve-image", choices=("always", "changed", "never"), default="always", help="when a tag is looked up anew"
+        "--resolve-image", choices=("always", "changed", "never"), default="always", help="when to resolve image tags"
     )
 
 
-def configure_deploy(parser: argparse.ArgumentParser) -> None:
-    """Arguments of ``deploy``."""
+def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
     parser.add_argument(
         "--timeout",
         default="",
@@ -64,21 +64,20 @@ def configure_deploy(parser: argparse.ArgumentParser) -> None:
         help=f"how long to wait, default {defaults.DEPLOY_TIMEOUT_MS // 60_000}m",
     )
     parser.add_argument(
-        "--prune", action="store_true", help="remove services, networks, secrets and configs that the file lacks"
+        "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
     )
-    parser.add_argument("--build", action="store_true", help="build images even when they are there")
+    parser.add_argument("--build", action="store_true", help="build images even if they already exist")
     parser.add_argument(
-        "--progress", choices=("auto", "tty", "plain", "json", "quiet"), default="auto", help="how progress is shown"
+        "--progress", choices=("auto", "tty", "plain", "json", "quiet"), default="auto", help="progress style"
     )
     parser.add_argument("-q", "--quiet", action="store_true", help="same as --progress quiet")
 
 
-def configure_plan(parser: argparse.ArgumentParser) -> None:
-    """Arguments of ``plan``."""
+def _configure_plan(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
     parser.add_argument("--build", action="store_true", help="as if deployed with --build")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="text or json")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 def _load(arguments: argparse.Namespace) -> LoadedStack:
@@ -89,9 +88,9 @@ def _load(arguments: argparse.Namespace) -> LoadedStack:
     if arguments.monitor:
         _set_default_monitor(stack, arguments.monitor)
     if arguments.with_registry_auth:
-        from orch_cli.deploy.registry_auth import add_logins
+        from orch_cli.deploy.registry_auth import add_credentials
 
-        add_logins(stack.spec)
+        add_credentials(stack.spec)
     return stack
 
 
@@ -101,7 +100,7 @@ def _set_default_monitor(stack: LoadedStack, duration: str) -> None:
     try:
         period_ms = parse_duration_ms(duration)
     except ValueError as error:
-        what = f"cannot read the monitor period {duration!r}"
+        what = f"invalid monitor period {duration!r}"
         raise UsageError(what, str(error), "set --monitor or ORCH_MONITOR to a duration such as 2s") from error
     for service in stack.spec.services:
         if service.mode.WhichOneof("mode") in JOB_MODES:
@@ -112,44 +111,44 @@ def _set_default_monitor(stack: LoadedStack, duration: str) -> None:
 
 
 def parse_timeout_s(text: str) -> float:
-    """``--timeout`` in seconds; empty: the default of a deploy.
+    """Parses ``--timeout`` into seconds. An empty string gives the default.
 
     Raises:
-        UsageError: for what is no duration.
+        UsageError: the value is not a valid duration.
     """
     if not text:
         return defaults.DEPLOY_TIMEOUT_MS / 1000
     try:
         return parse_duration_ms(text) / 1000
     except ValueError as error:
-        raise UsageError(f"cannot read --timeout {text!r}", str(error), "write --timeout 2m") from error
+        raise UsageError(f"invalid --timeout {text!r}", str(error), "use --timeout 2m") from error
 
 
 # ---- deploy ------------------------------------------------------------------------------------------
 
 
 async def run_deploy(arguments: argparse.Namespace) -> int:
-    """Builds, applies, waits."""
+    """Loads the stack file, builds its images, applies the stack and waits for it to converge."""
     started = time.monotonic()
     timeout_s = parse_timeout_s(arguments.timeout)
     stack = _load(arguments)
     from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
-        from orch_cli.deploy.naming import check_folder_stack
+        from orch_cli.deploy.naming import check_directory_stack
 
-        await check_folder_stack(stub, stack)
+        await check_directory_stack(stub, stack)
         if stack.name_source is not NameSource.COMMAND_LINE and not arguments.quiet:
             print(f"Deploying stack {stack.spec.name} (from {stack.name_source})", flush=True)
         if stack.builds:
             from orch_cli.deploy.build import build_images
 
             await build_images(stub, arguments.host, stack.builds, always=arguments.build, quiet=arguments.quiet)
-        answer = await _apply(stub, _request(stack, arguments), started + timeout_s)
-        _print_changes(stack.spec.name, answer)
+        response = await _apply(stub, _request(stack, arguments), started + timeout_s)
+        _print_changes(stack.spec.name, response)
         if arguments.detach:
             return EXIT_OK
-        return await _wait(stub, stack, answer, arguments, timeout_s=timeout_s, started=started)
+        return await _wait(stub, stack, response, arguments, timeout_s=timeout_s, started=started)
 
 
 def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
@@ -159,7 +158,7 @@ def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackReq
 
     # The manager checks this too, but a much larger request would not reach it.
     for problem in stack_size_problems(stack.spec):
-        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "correct the stack file, then repeat")
+        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
     source = stack.source if len(stack.source.encode()) <= SOURCE_BYTES else "# too large to be kept"
     return ApplyStackRequest(
         spec=stack.spec,
@@ -172,17 +171,17 @@ def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackReq
 
 
 def _author() -> str:
-    """Who deploys: the user behind sudo where there is one."""
+    """Returns the name of the deploying user, or of the user who ran sudo."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # a user id without a name
+    except (KeyError, OSError):  # a user ID without a name
         return str(os.getuid())
 
 
 async def _apply(stub: ControlAsyncStub, request: ApplyStackRequest, deadline: float) -> ApplyStackResponse:
-    """Applies the stack; repeats while no manager answers, or the answer was lost with the leader.
+    """Applies the stack, retrying if no manager is available or the response was lost.
 
-    That is safe: the same stack changes nothing, and the same request id starts no further run of a job.
+    Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
     """
     import asyncio
 
@@ -206,7 +205,7 @@ async def _apply(stub: ControlAsyncStub, request: ApplyStackRequest, deadline: f
             pause_s = min(pause_s * 2, 1.0)
 
 
-def _print_changes(name: str, answer: ApplyStackResponse) -> None:
+def _print_changes(name: str, response: ApplyStackResponse) -> None:
     from orch_proto.control_pb2 import (
         CHANGE_KIND_CREATE,
         CHANGE_KIND_REMOVE,
@@ -214,7 +213,7 @@ def _print_changes(name: str, answer: ApplyStackResponse) -> None:
         CHANGE_KIND_UPDATE,
     )
 
-    for warning in answer.warnings:
+    for warning in response.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     words = {
         CHANGE_KIND_CREATE: "Creating",
@@ -222,21 +221,21 @@ def _print_changes(name: str, answer: ApplyStackResponse) -> None:
         CHANGE_KIND_REPLACE: "Updating",
         CHANGE_KIND_REMOVE: "Removing",
     }
-    told = False
-    for change in sorted(answer.changes, key=_order):
+    changed = False
+    for change in sorted(response.changes, key=_order):
         if change.change in words:
-            told = True
-            note = " (its tasks are replaced)" if change.change == CHANGE_KIND_REPLACE else ""
+            changed = True
+            note = " (replacing its tasks)" if change.change == CHANGE_KIND_REPLACE else ""
             if any(field.path == "update" for field in change.fields):
-                note = " (its paused update goes on)"
+                note = " (resuming its paused update)"
             print(f"{words[change.change]} {_kind(change)} {change.name}{note}")
-    if not told:
+    if not changed:
         print(f"Nothing to change in stack {name}")
     sys.stdout.flush()
 
 
 def _order(change: ObjectChange) -> tuple[int, str]:
-    """Networks, secrets, configs, then services: the order in which docker tells it."""
+    """Returns a sort key for the order in which Docker prints changes: networks, secrets, configs, services."""
     order = ("stack", "network", "volume", "secret", "config", "service")
     kind = _kind(change)
     return order.index(kind) if kind in order else len(order), change.name
@@ -251,7 +250,7 @@ def _kind(change: ObjectChange) -> str:
 async def _wait(
     stub: ControlAsyncStub,
     stack: LoadedStack,
-    answer: ApplyStackResponse,
+    response: ApplyStackResponse,
     arguments: argparse.Namespace,
     *,
     timeout_s: float,
@@ -267,14 +266,14 @@ async def _wait(
     outcome = await wait_converged(
         stub,
         name,
-        [stack_filter(answer.stack_id, name)],
+        [stack_filter(response.stack_id, name)],
         names=names,
         progress=progress,
         timeout_s=timeout_s,
         started=started,
     )
     if outcome.detached:
-        print(f"\nno longer waiting; the deploy goes on: `orch stack ps {name}` shows it", file=sys.stderr)
+        print(f"\nno longer waiting; the deploy continues: follow it with `orch stack ps {name}`", file=sys.stderr)
         return EXIT_OK
     if not arguments.quiet:
         _print_summary(outcome, name)
@@ -286,7 +285,7 @@ async def _wait(
         from orch_cli.deploy.pruning import wait_removed
 
         deadline = min(started + timeout_s, time.monotonic() + defaults.DEPLOY_PRUNE_WAIT_MS / 1000)
-        if left := await wait_removed(stub, answer.changes, deadline):
+        if left := await wait_removed(stub, response.changes, deadline):
             print(f"warning: still in use, and will be removed later: {', '.join(left)}", file=sys.stderr)
     return outcome.status
 
@@ -299,7 +298,7 @@ def _print_summary(outcome: WaitResult, stack: str) -> None:
     rows = [
         [
             service.name.removeprefix(f"{stack}_"),
-            str(service.wanted),
+            str(service.desired),
             str(service.running),
             str(service.restarts),
             service.state,
@@ -316,27 +315,25 @@ def _print_summary(outcome: WaitResult, stack: str) -> None:
 
 
 async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, timeout_s: float) -> None:
-    """Says why a deploy did not succeed, with the last output of what failed."""
+    """Prints why a deploy failed, with the last output of the failing tasks."""
     from orch_cli.deploy.convergence import ServiceConvergence
 
-    troubled = [service for service in outcome.services if service.verdict is not ServiceConvergence.CONVERGED]
-    for service in troubled[:10]:
+    failing = [service for service in outcome.services if service.verdict is not ServiceConvergence.CONVERGED]
+    for service in failing[:10]:
         if service.failing_task:
             await _print_last_lines(stub, service.failing_task, service.name)
-    reasons = "; ".join(f"{service.name}: {service.reason or service.verdict.value}" for service in troubled[:10])
+    reasons = "; ".join(f"{service.name}: {service.reason or service.verdict.value}" for service in failing[:10])
     what = f"the stack {stack} has not converged"
     advice = f"`orch stack ps {stack} --no-trunc` shows every task"
     if outcome.status == EXIT_NOT_IN_TIME:
         what += f" within {timeout_s:g} s"
-        advice = f"the deploy goes on; {advice}"
+        advice = f"the deploy continues; {advice}"
     elif outcome.status == EXIT_ROLLED_BACK:
         what = f"the update of the stack {stack} did not succeed"
         advice += "; correct the file and deploy again"
     elif outcome.status == EXIT_UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
-        advice = (
-            "free or add what is missing (`orch node ls`), or change the file; waiting tasks start as soon as they fit"
-        )
+        advice = "free or add capacity (`orch node ls`), or change the file; pending tasks start as soon as they fit"
     print(format_error(what, reasons, advice), file=sys.stderr)
 
 
@@ -350,9 +347,11 @@ async def _print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> 
     lines: list[str] = []
     try:
         with calling(f"read the output of {name}"):
-            async for answer in stub.Logs(request, timeout=5):
+            async for response in stub.Logs(request, timeout=5):
                 lines.extend(
-                    line.line.decode("utf-8", "replace").rstrip("\n") for line in answer.lines if line.stream != "orch"
+                    line.line.decode("utf-8", "replace").rstrip("\n")
+                    for line in response.lines
+                    if line.stream != "orch"
                 )
     except OrchError as error:
         print(f"(the output of {name} cannot be shown: {error})", file=sys.stderr)
@@ -377,43 +376,47 @@ async def _plan_request(stub: ControlAsyncStub, stack: LoadedStack, arguments: a
 
 
 async def run_plan(arguments: argparse.Namespace) -> int:
-    """Shows what would change: 0 nothing, 1 something, 255 an error."""
+    """Shows what a deploy would change. The exit status is 0 for no changes, 1 for changes and 255 for an error."""
     from orch_cli.connection import calling, control
     from orch_compose.syntax.report import ComposeError
 
     try:
         stack = _load(arguments)
         async with control(arguments.host) as stub:
-            from orch_cli.deploy.naming import check_folder_stack
+            from orch_cli.deploy.naming import check_directory_stack
             from orch_rpc.errors import OrchError
 
             try:
-                await check_folder_stack(stub, stack)
+                await check_directory_stack(stub, stack)
                 request = await _plan_request(stub, stack, arguments)
                 with calling(f"plan the stack {stack.spec.name}"):
-                    answer = await stub.PlanStack(request, timeout=APPLY_TIMEOUT_S)
+                    response = await stub.PlanStack(request, timeout=APPLY_TIMEOUT_S)
             except OrchError as error:
                 raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
     except ComposeError as error:
         for problem in error.problems:
             print(problem, file=sys.stderr)
         raise CliError(
-            "the stack file has problems", "see above", "correct it and repeat", status=EXIT_PLAN_ERROR
+            "the stack file has problems", "see above", "fix the file and try again", status=EXIT_PLAN_ERROR
         ) from error
     except CliError as error:
         raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
-    for warning in answer.warnings:
+    for warning in response.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     if arguments.format == "json":
         import json
 
         from orch_cli.output.objects import to_json
 
-        print(json.dumps(to_json(answer), indent=4, ensure_ascii=False))
+        print(json.dumps(to_json(response), indent=4, ensure_ascii=False))
     else:
         from orch_cli.deploy.plan import format_plan
 
-        print("\n".join(format_plan(stack.spec.name, answer)))
+        print("\n".join(format_plan(stack.spec.name, response)))
     from orch_proto.control_pb2 import CHANGE_KIND_NONE
 
-    return 1 if any(change.change != CHANGE_KIND_NONE for change in answer.changes) else EXIT_OK
+    return 1 if any(change.change != CHANGE_KIND_NONE for change in response.changes) else EXIT_OK
+
+
+DEPLOY: Final = CommandHandler(_configure_deploy, run_deploy)
+PLAN: Final = CommandHandler(_configure_plan, run_plan)

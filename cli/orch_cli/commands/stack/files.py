@@ -1,4 +1,4 @@
-"""The stack file options that deploy, plan and config share, and reading the files."""
+"""Reads stack files, and declares the options that deploy, plan and config share."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ DEFAULT_FILES: Final = (
 
 
 def add_file_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the file, the stack's name, and what else decides how a file is read."""
+    """Adds the options for files, stack name, variables and profiles."""
     parser.add_argument(
         "words",
         nargs="*",
         metavar="FILE|STACK",
-        help="the stack file (else stack.yml or compose.yaml here); with -c: the stack's name, as docker has it",
+        help="stack file (default: stack.yml or compose.yaml); with -c, the stack name, as in Docker",
     )
     parser.add_argument(
         "-c",
@@ -37,7 +37,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="FILE",
-        help="a stack file; repeat to merge, - is stdin",
+        help="stack file, or - for stdin; repeat to merge several",
     )
     parser.add_argument(
         "--stack",
@@ -45,42 +45,42 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         dest="stack",
         default="",
         metavar="NAME",
-        help="the stack's name; default: `name:` in the file, else shop for shop.yml, or the folder for stack.yml",
+        help="the stack's name; default: `name:` in the file, else shop for shop.yml, or the directory for stack.yml",
     )
     parser.add_argument(
         "--env-file",
         action="append",
         default=[],
         metavar="FILE",
-        help="variables for the file (else .env beside it); the environment wins",
+        help="variables for interpolation (default: .env next to the file); the environment takes precedence",
     )
     parser.add_argument(
-        "--profile", action="append", default=[], metavar="NAME", help="take services of this profile in; * for all"
+        "--profile", action="append", default=[], metavar="NAME", help="enable the services of a profile; * enables all"
     )
 
 
 def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOptions]:
-    """Reads the files that the command line names.
+    """Reads the files given on the command line.
 
     Raises:
-        UsageError: when it is not clear which file or stack is meant.
-        CliError: when a file cannot be read.
+        UsageError: no file was found, or the stack name is ambiguous.
+        CliError: a file cannot be read.
     """
     paths = [path for item in arguments.compose_file for path in item.split(",") if path]
     stack = arguments.stack
     words = list(arguments.words)
     if paths and words:
         if stack or len(words) > 1:
-            raise UsageError("more names are given than there are stacks", f"{' '.join(words)!r}", "give one name")
+            raise UsageError("more than one stack name was given", f"{' '.join(words)!r}", "specify a single name")
         stack = words.pop()
     paths += words
     if not paths:
         paths = [next((name for name in DEFAULT_FILES if Path(name).is_file()), "")]
         if not paths[0]:
             raise UsageError(
-                "no stack file is given",
-                f"and there is none of {', '.join(DEFAULT_FILES)} here",
-                "write `orch deploy FILE`",
+                "no stack file was given",
+                f"the current directory contains none of {', '.join(DEFAULT_FILES)}",
+                "for example: `orch deploy FILE`",
             )
     files = [_read(path) for path in paths]
     first = next((path for path in paths if path != "-"), "")
@@ -102,7 +102,9 @@ def _read(path: str) -> SourceFile:
             data = read_from_disk(path, defaults.STACK_FILE_BYTES)
     except OSError as error:
         raise CliError(
-            f"cannot read {path}", error.strerror or str(error), "check the path; relative ones start in this folder"
+            f"cannot read {path}",
+            error.strerror or str(error),
+            "check the path; it is relative to the current directory",
         ) from error
     if len(data) > defaults.STACK_FILE_BYTES:
         raise CliError(f"{path} is too large", f"the limit is {defaults.STACK_FILE_BYTES} bytes", "split the stack")

@@ -1,4 +1,4 @@
-"""``orch stack``: what belongs together."""
+"""``orch stack``: lists, inspects and removes stacks."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from orch_cli.commands.stack import deploy
 from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.errors import EXIT_ERROR, EXIT_NOT_IN_TIME, EXIT_OK, CliError, format_error
+from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.verbs import Verb
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2 import Filter
@@ -25,7 +23,7 @@ STACKS: Final = Listing(
     quiet="Name",
     extra=(("ID", "ID"), ("Version", "VERSION"), ("Updated", "UPDATED"), ("Author", "AUTHOR"), ("State", "STATE")),
 )
-HISTORY: Final = Listing(
+_HISTORY_COLUMNS: Final = Listing(
     columns=(
         ("Version", "VERSION"),
         ("Deployed", "DEPLOYED"),
@@ -73,7 +71,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-# ---- what belongs to a stack -------------------------------------------------------------------------
+# ---- ps, services ------------------------------------------------------------------------------------
 
 
 async def _find(stub: ControlAsyncStub, name: str) -> Stack | None:
@@ -98,7 +96,7 @@ def _stack_filter(stack: Stack) -> Filter:
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
-    parser.add_argument("--no-resolve", action="store_true", help="show the ids of nodes, not their names")
+    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
     add_list_options(parser, no_trunc=True, filters=True)
 
 
@@ -157,7 +155,7 @@ async def _run_services(arguments: argparse.Namespace) -> int:
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stacks", metavar="STACK", nargs="+")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait until everything is gone")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the removal to finish")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -179,7 +177,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 async def _remove(stub: ControlAsyncStub, name: str, *, detach: bool) -> int:
-    """Removes one stack and waits until the manager has nothing of it left."""
+    """Removes a stack and, unless detached, waits for the removal to finish."""
     from orch_cli.connection import calling
     from orch_cli.queries import CALL_TIMEOUT_S, note
     from orch_proto.control_pb2 import RemoveStackRequest
@@ -188,29 +186,29 @@ async def _remove(stub: ControlAsyncStub, name: str, *, detach: bool) -> int:
     started = time.monotonic()
     stack = await _find(stub, name)
     with calling(f"remove the stack {name}"):
-        answer = await stub.RemoveStack(RemoveStackRequest(name=name), timeout=CALL_TIMEOUT_S)
-    for change in answer.changes:
+        response = await stub.RemoveStack(RemoveStackRequest(name=name), timeout=CALL_TIMEOUT_S)
+    for change in response.changes:
         if change.kind != OBJECT_KIND_VOLUME:
             print(f"Removing {ObjectKind.Name(change.kind).removeprefix('OBJECT_KIND_').lower()} {change.name}")
     sys.stdout.flush()
     if not detach:
-        left = await _wait_gone(stub, name, answer.stack_id, started + REMOVE_TIMEOUT_S)
+        left = await _wait_removed(stub, name, response.stack_id, started + REMOVE_TIMEOUT_S)
         if left:
             note(
                 format_error(
-                    f"the stack {name} is not gone yet",
+                    f"the stack {name} has not been removed yet",
                     f"{left} tasks are left after {REMOVE_TIMEOUT_S:g} s",
-                    f"the removal goes on; `orch stack ps {name}` shows what is left",
+                    f"the removal continues; `orch stack ps {name}` shows what is left",
                 )
             )
             return EXIT_NOT_IN_TIME
     volumes = [volume.annotations.name for volume in stack.current.spec.volumes] if stack is not None else []
     if volumes:
-        note(f"volumes stay, with their data: {', '.join(volumes)}")
+        note(f"volumes and their data were kept: {', '.join(volumes)}")
     return EXIT_OK
 
 
-async def _wait_gone(stub: ControlAsyncStub, name: str, stack_id: str, deadline: float) -> int:
+async def _wait_removed(stub: ControlAsyncStub, name: str, stack_id: str, deadline: float) -> int:
     """Waits until the stack and its tasks are gone; returns how many tasks are left, 0 for none."""
     from contextlib import aclosing
 
@@ -232,12 +230,12 @@ async def _wait_gone(stub: ControlAsyncStub, name: str, stack_id: str, deadline:
 
 def _configure_config(parser: argparse.ArgumentParser) -> None:
     add_file_options(parser)
-    parser.add_argument("--format", choices=("yaml", "json"), default="yaml", help="yaml or json")
-    parser.add_argument("-q", "--quiet", action="store_true", help="check only")
+    parser.add_argument("--format", choices=("yaml", "json"), default="yaml", help="output format")
+    parser.add_argument("-q", "--quiet", action="store_true", help="validate without printing the result")
 
 
 def _run_config(arguments: argparse.Namespace) -> int:
-    """Checks the files completely, then prints them merged, with variables replaced."""
+    """Validates the stack files and prints the merged, interpolated result."""
     import yaml
 
     from orch_compose.loader import build_stack, load_model
@@ -278,7 +276,7 @@ def _escape(value: Any) -> Any:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="STACK", nargs="+")
-    parser.add_argument("--pretty", action="store_true", help="indented text instead of JSON")
+    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -312,18 +310,14 @@ async def _run_history(arguments: argparse.Namespace) -> int:
         }
         for version in versions
     ]
-    print_listing(HISTORY, rows, arguments)
+    print_listing(_HISTORY_COLUMNS, rows, arguments)
     return EXIT_OK
 
 
-VERBS: Final[Mapping[str, Verb]] = {
-    "deploy": Verb(deploy.configure_deploy, deploy.run_deploy),
-    "plan": Verb(deploy.configure_plan, deploy.run_plan),
-    "ls": Verb(_configure_ls, _run_ls),
-    "ps": Verb(_configure_ps, _run_ps),
-    "services": Verb(_configure_services, _run_services),
-    "rm": Verb(_configure_rm, _run_rm),
-    "config": Verb(_configure_config, _run_config),
-    "inspect": Verb(_configure_inspect, _run_inspect),
-    "history": Verb(_configure_history, _run_history),
-}
+LS: Final = CommandHandler(_configure_ls, _run_ls)
+PS: Final = CommandHandler(_configure_ps, _run_ps)
+SERVICES: Final = CommandHandler(_configure_services, _run_services)
+RM: Final = CommandHandler(_configure_rm, _run_rm)
+CONFIG: Final = CommandHandler(_configure_config, _run_config)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+HISTORY: Final = CommandHandler(_configure_history, _run_history)

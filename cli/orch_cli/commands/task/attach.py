@@ -1,15 +1,14 @@
-"""``orch attach``: a task's own output, input and signals."""
+"""``orch attach``: connects to the standard streams of a task's main process."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import os
-from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 if TYPE_CHECKING:
     from orch_cli.containers.keys import DetachKeys
@@ -18,28 +17,30 @@ if TYPE_CHECKING:
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("target", metavar="SERVICE|TASK", help="a service (its first task), web.2, or a task's id")
-    parser.add_argument("--no-stdin", action="store_true", help="listen only, also where the task reads its input")
-    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="keys that leave a terminal")
+    parser.add_argument(
+        "target", metavar="SERVICE|TASK", help="task name (web.2), task ID, or a service for its first task"
+    )
+    parser.add_argument("--no-stdin", action="store_true", help="do not attach standard input")
+    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="key sequence for detaching")
     parser.add_argument(
         "--sig-proxy",
         action="store_true",
-        help="send signals such as Ctrl-C to the task's program; by default Ctrl-C only leaves",
+        help="forward signals such as Ctrl-C to the task (by default, Ctrl-C detaches)",
     )
 
 
-class _Visit:
-    """What this side does once it is known which streams the task has."""
+class _AttachSession:
+    """The local end of an attachment, set up once the node reports which streams the task has."""
 
     def __init__(self, stream: TaskStream, keys: DetachKeys, stack: ExitStack) -> None:
         self._stream = stream
         self._keys = keys
         self._stack = stack
-        self.typing: asyncio.Task[None] | None = None
+        self.input_task: asyncio.Task[None] | None = None
 
-    def begin(self, streams: AttachedStreams) -> None:
-        """Sends what is typed, if the task reads; as it is typed, if it has a terminal."""
-        from orch_cli.containers.session import send_size, type_input
+    def start(self, streams: AttachedStreams) -> None:
+        """Starts forwarding input if the task accepts it, in raw mode if the task has a terminal."""
+        from orch_cli.containers.session import forward_input, send_size
         from orch_cli.containers.terminal import on_resize, raw_terminal
         from orch_proto.node_pb2 import RelayInput
 
@@ -48,17 +49,17 @@ class _Visit:
             if streams.stdin:
                 self._stack.enter_context(raw_terminal(0))
         if streams.stdin:
-            # Docker's way: the end of what one has to say ends the visit, and leaves the task's input open.
+            # As in Docker, end of input detaches but leaves the task's standard input open.
             keys = self._keys if streams.terminal else None
-            self.typing = asyncio.create_task(type_input(self._stream, keys, RelayInput(detach=True)))
+            self.input_task = asyncio.create_task(forward_input(self._stream, keys, RelayInput(detach=True)))
 
 
 async def _run(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.containers.keys import DetachKeys, parse_keys
-    from orch_cli.containers.session import show
+    from orch_cli.containers.session import forward_output
     from orch_cli.containers.stream import task_stream
-    from orch_cli.containers.terminal import passing_signals, terminal_size
+    from orch_cli.containers.terminal import forwarding_signals, terminal_size
     from orch_proto.control_pb2 import ExecStart
     from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
 
@@ -69,14 +70,14 @@ async def _run(arguments: argparse.Namespace) -> int:
     async with control(arguments.host) as stub, task_stream(stub, start, f"attach to {arguments.target}") as stream:
         with ExitStack() as stack:
             if arguments.sig_proxy:
-                stack.enter_context(passing_signals(lambda number: stream.send_now(RelayInput(signal=number))))
-            visit = _Visit(stream, keys, stack)
+                stack.enter_context(forwarding_signals(lambda number: stream.send_now(RelayInput(signal=number))))
+            session = _AttachSession(stream, keys, stack)
             try:
-                return await show(stream, visit.begin)
+                return await forward_output(stream, session.start)
             finally:
-                if visit.typing is not None:
-                    visit.typing.cancel()
-                    await asyncio.wait({visit.typing})
+                if session.input_task is not None:
+                    session.input_task.cancel()
+                    await asyncio.wait({session.input_task})
 
 
-VERBS: Final[Mapping[str, Verb]] = {"attach": Verb(_configure, _run)}
+ATTACH: Final = CommandHandler(_configure, _run)

@@ -1,4 +1,4 @@
-"""``orch cp``: files out of a running task and into it, wherever in the cluster it runs."""
+"""``orch cp``: copies files between the client and a running task on any node."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import argparse
 import asyncio
 import os
 import sys
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from orch_cli.errors import EXIT_OK, UsageError
-from orch_cli.verbs import Verb
+from orch_cli.handler import CommandHandler
 
 if TYPE_CHECKING:
     from orch_cli.containers.stream import TaskStream
@@ -20,22 +19,24 @@ _FRAME_BYTES = 128 * 1024
 
 
 class CopyLocation(NamedTuple):
-    """One end of a copy; an empty target is this machine."""
+    """The source or destination of a copy. An empty target means the local machine."""
 
     target: str
     path: str
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-a", "--archive", action="store_true", help="keep user and group of the files")
-    parser.add_argument("-L", "--follow-link", action="store_true", help="copy what a link at SOURCE points to")
-    parser.add_argument("-q", "--quiet", action="store_true", help="do not say what was copied")
-    parser.add_argument("source", metavar="SOURCE", help="TASK:PATH, a local path, or - for a tar on standard input")
-    parser.add_argument("destination", metavar="DESTINATION", help="TASK:PATH, a local path, or - for a tar")
+    parser.add_argument("-a", "--archive", action="store_true", help="preserve file ownership")
+    parser.add_argument("-L", "--follow-link", action="store_true", help="follow a symbolic link in SOURCE")
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not print a summary")
+    parser.add_argument("source", metavar="SOURCE", help="TASK:PATH, a local path, or - for a tar archive on stdin")
+    parser.add_argument(
+        "destination", metavar="DESTINATION", help="TASK:PATH, a local path, or - for a tar archive on stdout"
+    )
 
 
-def parse_place(text: str) -> CopyLocation:
-    """``web.1:/etc/hosts``, a local path, or ``-``; a local name with a colon begins with ``./``, as docker has it."""
+def parse_location(text: str) -> CopyLocation:
+    """Parses ``TASK:PATH``, a local path or ``-``. As in Docker, a local name with a colon needs a leading ``./``."""
     target, colon, path = text.partition(":")
     if not colon or not target or target.startswith((".", "/")) or "/" in target:
         return CopyLocation("", text)
@@ -43,13 +44,17 @@ def parse_place(text: str) -> CopyLocation:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    source, destination = parse_place(arguments.source), parse_place(arguments.destination)
+    source, destination = parse_location(arguments.source), parse_location(arguments.destination)
     if bool(source.target) == bool(destination.target):
         why = "both are tasks" if source.target else "neither is a task"
-        raise UsageError("a copy is between a task and this machine", why, "write `orch cp web.1:/etc/hosts .`")
-    for place in (source, destination):
-        if not place.path:
-            raise UsageError("there is no path", "it stands after the colon", f"write {place.target or 'web.1'}:/path")
+        raise UsageError(
+            "exactly one of source and destination must be a task", why, "for example: `orch cp web.1:/etc/hosts .`"
+        )
+    for location in (source, destination):
+        if not location.path:
+            raise UsageError(
+                "the path is missing", "expected one after the colon", f"use {location.target or 'web.1'}:/path"
+            )
     from orch_cli.connection import control
     from orch_cli.output.units import format_size
 
@@ -76,7 +81,9 @@ async def _copy_out(
     from orch_proto.node_pb2 import CopyOutCall, RelayCall
 
     if destination == "-" and sys.stdout.isatty():
-        raise UsageError("a tar is not for a terminal", "standard output is one", "redirect it, or name a folder")
+        raise UsageError(
+            "cannot write a tar archive", "standard output is a terminal", "redirect it, or specify a directory"
+        )
     call = RelayCall(copy_out=CopyOutCall(path=source.path, follow_link=arguments.follow_link))
     async with task_stream(
         stub, ExecStart(target=source.target, task_call=call), f"copy from {source.target}"
@@ -107,7 +114,7 @@ async def _copy_out(
         try:
             copied = await _drain(stream, writer)
         except BrokenPipeError:
-            copied = 0  # what the unpacking stumbled over says more
+            copied = 0  # extraction failed, and its error is raised below
         except BaseException:
             os.close(writer)
             writer = -1
@@ -141,7 +148,7 @@ async def _report_refusal(stub: ControlAsyncStub, source: CopyLocation, reason: 
 
 
 async def _drain(stream: TaskStream, descriptor: int) -> int:
-    """Writes the tar that comes; returns its size in bytes."""
+    """Writes the incoming archive to a file descriptor and returns its size in bytes."""
     copied = 0
     async for output in stream.outputs():
         if output.WhichOneof("output") == "data":
@@ -162,13 +169,13 @@ def _write_all(descriptor: int, data: bytes) -> None:
 async def _copy_in(
     stub: ControlAsyncStub, source: str, destination: CopyLocation, arguments: argparse.Namespace
 ) -> int:
-    from orch_cli.containers.archive import is_folder, source_name
+    from orch_cli.containers.archive import is_local_directory, source_name
     from orch_cli.containers.stream import task_stream
     from orch_proto.control_pb2 import ExecStart
     from orch_proto.node_pb2 import CopyInCall, RelayCall
 
     follow = arguments.follow_link or source.endswith("/")
-    is_directory = source != "-" and is_folder(source, follow_link=follow)
+    is_directory = source != "-" and is_local_directory(source, follow_link=follow)
     copy = CopyInCall(
         path=destination.path,
         source_name="" if source == "-" else source_name(source),
@@ -182,7 +189,7 @@ async def _copy_in(
 
 
 async def _feed(stream: TaskStream, source: str, name: str, *, follow_link: bool) -> int:
-    """Sends the tar of a local path, or standard input, once the node is ready; returns its size in bytes."""
+    """Sends an archive of a local path, or standard input, once the node is ready. Returns its size in bytes."""
     from orch_cli.containers.archive import pack
     from orch_cli.queries import note
     from orch_proto.node_pb2 import RelayInput
@@ -190,18 +197,18 @@ async def _feed(stream: TaskStream, source: str, name: str, *, follow_link: bool
     copied = 0
     reader, writer = os.pipe()
 
-    def make() -> list[str]:
+    def write_archive() -> list[str]:
         with os.fdopen(writer, "wb") as tar:
             return pack(source, name, tar, follow_link=follow_link)
 
     async def send() -> None:
         nonlocal copied
-        making = asyncio.create_task(asyncio.to_thread(make)) if source != "-" else None
-        while data := await asyncio.to_thread(os.read, reader if making is not None else 0, _FRAME_BYTES):
+        packing = asyncio.create_task(asyncio.to_thread(write_archive)) if source != "-" else None
+        while data := await asyncio.to_thread(os.read, reader if packing is not None else 0, _FRAME_BYTES):
             copied += len(data)
             await stream.send(RelayInput(data=data))
-        if making is not None:
-            for text in await making:
+        if packing is not None:
+            for text in await packing:
                 note(f"orch: {text}")
         await stream.send(RelayInput(end_of_data=True))
 
@@ -221,4 +228,4 @@ async def _feed(stream: TaskStream, source: str, name: str, *, follow_link: bool
     return copied
 
 
-VERBS: Final[Mapping[str, Verb]] = {"cp": Verb(_configure, _run)}
+CP: Final = CommandHandler(_configure, _run)

@@ -1,4 +1,4 @@
-"""``orch stats``: what tasks use, once or on and on."""
+"""``orch stats``: shows the resource usage of tasks."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
+from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-from orch_cli.verbs import Verb
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.node_pb2 import TaskStats
     from orch_proto.objects_pb2 import Node, Task
 
-STATS: Final = Listing(
+_COLUMNS: Final = Listing(
     columns=(
         ("ID", "ID"),
         ("Name", "NAME"),
@@ -33,15 +33,15 @@ STATS: Final = Listing(
     ),
     quiet="ID",
 )
-#: Longer than nodes keep what they have read.
+#: Slightly longer than the time for which nodes cache a sample.
 _INTERVAL_S = 1.1
 _CLEAR = "\x1b[H\x1b[J"
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("targets", metavar="SERVICE|TASK", nargs="*", help="only these; names, ids, beginnings of ids")
+    parser.add_argument("targets", metavar="SERVICE|TASK", nargs="*", help="names, IDs or ID prefixes")
     parser.add_argument("--stack", default="", metavar="NAME", help="only the tasks of a stack")
-    parser.add_argument("--no-stream", action="store_true", help="show it once")
+    parser.add_argument("--no-stream", action="store_true", help="print one sample and exit")
     add_list_options(parser, no_trunc=True)
 
 
@@ -57,7 +57,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             now, rows = await retrying(partial(_sample, stub, arguments, before), "read the resource usage of tasks")
             if sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table":
                 write_control(sys.stdout, _CLEAR)
-            print_listing(STATS, rows, arguments)
+            print_listing(_COLUMNS, rows, arguments)
             sys.stdout.flush()
             if arguments.no_stream:
                 return EXIT_OK
@@ -72,21 +72,21 @@ async def _sample(
 
 
 async def _read(stub: ControlAsyncStub) -> dict[str, TaskStats]:
-    """What every node says, by task; a node that does not answer has a note."""
+    """Returns the statistics from all nodes by task ID, and warns about nodes that fail."""
     from orch_cli.connection import calling
     from orch_cli.queries import CALL_TIMEOUT_S, note
     from orch_proto.control_pb2 import CallNodesRequest
     from orch_proto.node_pb2 import NodeCall, TaskStatsCall
 
-    with calling("read what tasks use"):
+    with calling("read the resource usage of tasks"):
         answers = await stub.CallNodes(
             CallNodesRequest(call=NodeCall(task_stats=TaskStatsCall())), timeout=CALL_TIMEOUT_S
         )
     found = {}
-    for answer in answers.answers:
-        if answer.result.HasField("error"):
-            note(f"orch: node {answer.node_hostname} does not say what its tasks use: {answer.result.error.message}")
-        found.update({stats.task_id: stats for stats in answer.result.task_stats.stats})
+    for response in answers.answers:
+        if response.result.HasField("error"):
+            note(f"orch: cannot read statistics from node {response.node_hostname}: {response.result.error.message}")
+        found.update({stats.task_id: stats for stats in response.result.task_stats.stats})
     return found
 
 
@@ -101,32 +101,32 @@ async def _rows(
     filters = [Filter(key="stack", values=[arguments.stack])] if arguments.stack else []
     tasks = [task for task in await fetch(stub, OBJECT_KIND_TASK, filters) if isinstance(task, Task)]
     nodes = await nodes_by_id(stub)
-    return stats_rows(chosen(tasks, arguments.targets), nodes, before, now, no_trunc=arguments.no_trunc)
+    return stats_rows(select_tasks(tasks, arguments.targets), nodes, before, now, no_trunc=arguments.no_trunc)
 
 
-def chosen(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
-    """The tasks that are meant, all when nobody is named.
+def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
+    """Returns the tasks that match the targets, or all tasks if there are no targets.
 
     Raises:
-        UsageError: a target is no task that there is.
+        UsageError: a target matches no task.
     """
     from orch_cli.errors import UsageError
     from orch_cli.output.tasks import task_name
 
-    every = sorted(tasks, key=lambda task: natural_key(task_name(task)))
-    wanted = list(targets)
-    if not wanted:
-        return every
+    all_tasks = sorted(tasks, key=lambda task: natural_key(task_name(task)))
+    references = list(targets)
+    if not references:
+        return all_tasks
     found: dict[str, Task] = {}
-    for target in wanted:
-        fitting = [
+    for target in references:
+        matching = [
             task
-            for task in every
+            for task in all_tasks
             if target in (task.service_name, task_name(task), task.service_id) or task.id.startswith(target)
         ]
-        if not fitting:
-            raise UsageError(f"there is no service or task {target!r}", "", "look at them: orch ps")
-        found.update({task.id: task for task in fitting})
+        if not matching:
+            raise UsageError(f"there is no service or task {target!r}", "", "`orch ps` lists the tasks")
+        found.update({task.id: task for task in matching})
     return list(found.values())
 
 
@@ -138,7 +138,7 @@ def stats_rows(
     *,
     no_trunc: bool = False,
 ) -> list[dict[str, str]]:
-    """A row for each task that runs. CPU is of one processor: 200 % is two of them busy."""
+    """Returns a row for each running task. CPU usage is relative to one core, so 200% means two cores."""
     from orch_cli.output.tasks import task_name
     from orch_cli.output.units import format_memory, format_size
 
@@ -169,11 +169,11 @@ def stats_rows(
 
 
 def cpu_percent(before: TaskStats | None, now: TaskStats) -> str:
-    """The share of one processor between two readings; ``--`` when there was none before."""
+    """Formats the CPU usage between two samples, or returns ``--`` if there is no earlier sample."""
     if before is None or now.sampled_at_unix_ms <= before.sampled_at_unix_ms:
         return "--"
     spent_ns = max(now.cpu_usage_ns - before.cpu_usage_ns, 0)
     return f"{spent_ns / ((now.sampled_at_unix_ms - before.sampled_at_unix_ms) * 1_000_000) * 100:.2f}%"
 
 
-VERBS: Final[Mapping[str, Verb]] = {"stats": Verb(_configure, _run)}
+STATS: Final = CommandHandler(_configure, _run)

@@ -1,0 +1,228 @@
+"""The table of all commands: their names, aliases, help texts and handlers.
+
+To add a command, define a `CommandHandler` in `orch_cli.commands` and add a row here. Handlers are referenced by
+name, so that only the module of the command that runs is imported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class Subcommand:
+    """A command within a group, such as ``deploy`` in ``orch stack deploy``."""
+
+    #: The location of the `CommandHandler` as ``module:NAME``, relative to `orch_cli.commands`.
+    handler: str
+    help: str
+    #: Other names within the group.
+    aliases: tuple[str, ...] = ()
+    #: Names that work without the group, as in ``orch deploy``.
+    shortcuts: tuple[str, ...] = ()
+    #: Whether ``orch --help`` lists the first shortcut.
+    common: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CommandGroup:
+    """The commands for one kind of object, such as ``orch stack``."""
+
+    help: str
+    commands: Mapping[str, Subcommand]
+    aliases: tuple[str, ...] = ()
+    #: The command to run if none is given.
+    default: str = ""
+
+
+GROUPS: Final[Mapping[str, CommandGroup]] = {
+    "stack": CommandGroup(
+        "Manage stacks: services that are deployed together",
+        {
+            "deploy": Subcommand(
+                "stack.deploy:DEPLOY",
+                "Deploy a stack and wait until it runs (alias: up)",
+                aliases=("up",),
+                shortcuts=("deploy", "up"),
+                common=True,
+            ),
+            "plan": Subcommand(
+                "stack.deploy:PLAN", "Show what a deploy would change", shortcuts=("plan",), common=True
+            ),
+            "ls": Subcommand("stack.manage:LS", "List stacks", aliases=("list",)),
+            "ps": Subcommand("stack.manage:PS", "List the tasks of a stack"),
+            "services": Subcommand("stack.manage:SERVICES", "List the services of a stack"),
+            "rm": Subcommand(
+                "stack.manage:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
+            ),
+            "config": Subcommand("stack.manage:CONFIG", "Print the merged and interpolated stack file"),
+            "inspect": Subcommand("stack.manage:INSPECT", "Show details of stacks"),
+            "history": Subcommand("stack.manage:HISTORY", "List the stored versions of a stack"),
+        },
+    ),
+    "service": CommandGroup(
+        "Manage services",
+        {
+            "ls": Subcommand("service:LS", "List services", aliases=("list",)),
+            "ps": Subcommand("service:PS", "List the tasks of services"),
+            "inspect": Subcommand("service:INSPECT", "Show details of services"),
+            "logs": Subcommand("logs:LOGS", "Show the logs of a service or task", shortcuts=("logs",), common=True),
+            "scale": Subcommand("service:SCALE", "Set the number of replicas"),
+            "rollback": Subcommand("service:ROLLBACK", "Revert services to their previous version"),
+            "restart": Subcommand("service:RESTART", "Replace all tasks in a rolling update"),
+            "rm": Subcommand("service:RM", "Remove services", aliases=("remove",)),
+        },
+    ),
+    "task": CommandGroup(
+        "Manage tasks: the containers of services",
+        {
+            "ls": Subcommand("task.listing:LS", "List tasks", aliases=("list",), shortcuts=("ps",), common=True),
+            "inspect": Subcommand("task.listing:INSPECT", "Show details of tasks"),
+            "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",), common=True),
+            "attach": Subcommand("task.attach:ATTACH", "Attach to a task's input and output", shortcuts=("attach",)),
+            "cp": Subcommand("task.copy:CP", "Copy files to or from a running task", shortcuts=("cp",), common=True),
+            "top": Subcommand("task.pause:TOP", "List the processes of a task", shortcuts=("top",)),
+            "stats": Subcommand(
+                "task.stats:STATS", "Show the resource usage of tasks", shortcuts=("stats",), common=True
+            ),
+            "pause": Subcommand("task.pause:PAUSE", "Pause tasks", shortcuts=("pause",)),
+            "unpause": Subcommand("task.pause:UNPAUSE", "Resume paused tasks", shortcuts=("unpause",)),
+        },
+        aliases=("container",),
+    ),
+    "node": CommandGroup(
+        "Manage nodes",
+        {
+            "ls": Subcommand("node:LS", "List nodes", aliases=("list",)),
+            "ps": Subcommand("node:PS", "List the tasks on nodes"),
+            "inspect": Subcommand("node:INSPECT", "Show details of nodes"),
+            "update": Subcommand("node:UPDATE", "Change a node's labels, availability, name or policy"),
+            "drain": Subcommand("node:DRAIN", "Move all tasks off nodes"),
+            "activate": Subcommand("node:ACTIVATE", "Let nodes accept tasks again"),
+            "promote": Subcommand("node_roles:PROMOTE", "Promote workers to managers"),
+            "demote": Subcommand("node_roles:DEMOTE", "Demote managers to workers"),
+            "rm": Subcommand("node_roles:RM", "Remove nodes from the cluster", aliases=("remove",)),
+            "info": Subcommand("node:INFO", "Show the state of this node"),
+        },
+    ),
+    "image": CommandGroup(
+        "Manage images",
+        {
+            "ls": Subcommand("image.manage:LS", "List images", aliases=("list",), shortcuts=("images",)),
+            "pull": Subcommand("image.transfer:PULL", "Download an image from a registry", shortcuts=("pull",)),
+            "push": Subcommand("image.transfer:PUSH", "Upload an image to a registry", shortcuts=("push",)),
+            "load": Subcommand("image.transfer:LOAD", "Load images from an archive", shortcuts=("load",)),
+            "save": Subcommand("image.transfer:SAVE", "Save images to an archive"),
+            "import": Subcommand("image.transfer:IMPORT", "Create an image from a file system archive"),
+            "build": Subcommand("image.manage:BUILD", "Build an image from a Dockerfile", shortcuts=("build",)),
+            "inspect": Subcommand("image.manage:INSPECT", "Show details of images"),
+            "history": Subcommand("image.history:HISTORY", "Show the layers of an image"),
+            "tag": Subcommand("image.manage:TAG", "Tag an image"),
+            "rm": Subcommand("image.manage:RM", "Remove images", aliases=("remove",)),
+            "prune": Subcommand("image.manage:PRUNE", "Remove unused images"),
+        },
+    ),
+    "builder": CommandGroup(
+        "Manage the build cache", {"prune": Subcommand("image.manage:PRUNE_CACHE", "Remove the build cache")}
+    ),
+    "registry": CommandGroup(
+        "Manage registry credentials",
+        {
+            "login": Subcommand(
+                "registry:LOGIN", "Store registry credentials for all nodes", shortcuts=("login",), common=True
+            ),
+            "logout": Subcommand("registry:LOGOUT", "Remove the credentials for a registry", shortcuts=("logout",)),
+            "ls": Subcommand("registry:LS", "List the stored credentials", aliases=("list",)),
+        },
+    ),
+    "network": CommandGroup(
+        "Manage networks",
+        {
+            "ls": Subcommand("network:LS", "List networks", aliases=("list",)),
+            "create": Subcommand("network:CREATE", "Create a network"),
+            "inspect": Subcommand("network:INSPECT", "Show details of networks"),
+            "rm": Subcommand("network:RM", "Remove networks", aliases=("remove",)),
+        },
+    ),
+    "secret": CommandGroup(
+        "Manage secrets",
+        {
+            "ls": Subcommand("secret_config:LS", "List secrets", aliases=("list",)),
+            "inspect": Subcommand("secret_config:INSPECT", "Show secrets without their data"),
+            "create": Subcommand("secret_config:CREATE", "Create a secret"),
+            "rm": Subcommand("secret_config:RM", "Remove secrets", aliases=("remove",)),
+        },
+    ),
+    "config": CommandGroup(
+        "Manage configs",
+        {
+            "ls": Subcommand("secret_config:LS", "List configs", aliases=("list",)),
+            "inspect": Subcommand("secret_config:INSPECT", "Show configs with their data"),
+            "create": Subcommand("secret_config:CREATE", "Create a config"),
+            "rm": Subcommand("secret_config:RM", "Remove configs", aliases=("remove",)),
+        },
+    ),
+    "volume": CommandGroup(
+        "Manage volumes",
+        {
+            "ls": Subcommand("volume:LS", "List volumes", aliases=("list",)),
+            "rm": Subcommand("volume:RM", "Remove volumes and their data", aliases=("remove",)),
+        },
+    ),
+    "quota": CommandGroup(
+        "Manage resource quotas for stacks",
+        {
+            "set": Subcommand("quota:SET", "Create or change a quota"),
+            "ls": Subcommand("quota:LS", "List quotas and their usage", aliases=("list",)),
+            "rm": Subcommand("quota:RM", "Remove a quota", aliases=("remove",)),
+        },
+    ),
+    "cluster": CommandGroup(
+        "Manage the cluster (alias: swarm)",
+        {
+            "init": Subcommand("cluster.lifecycle:INIT", "Create a cluster on this node"),
+            "join": Subcommand("cluster.recovery:JOIN", "Join a cluster"),
+            "info": Subcommand("cluster.lifecycle:INFO", "Show the state of the cluster", shortcuts=("info",)),
+            "update": Subcommand("cluster.update:UPDATE", "Change cluster-wide settings"),
+            "leave": Subcommand("cluster.lifecycle:LEAVE", "Leave the cluster"),
+            "token": Subcommand("cluster.trust:TOKEN", "Show or rotate a join token"),
+            "ca": Subcommand("cluster.trust:CA", "Show or rotate the root certificate"),
+            "user": Subcommand("cluster.trust:USER", "Issue user certificates"),
+            "backup": Subcommand("cluster.recovery:BACKUP", "Save the cluster state to a file"),
+            "restore": Subcommand("cluster.recovery:RESTORE", "Restore a cluster from a backup"),
+            "recover": Subcommand("cluster.recovery:RECOVER", "Recover from a permanent loss of quorum"),
+            "policy": Subcommand("cluster.policy:POLICY", "List the privileges that nodes allow or deny"),
+            "lock": Subcommand("cluster.lock:LOCK", "Require an unlock key when managers start"),
+            "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),
+        },
+        aliases=("swarm",),
+    ),
+    "context": CommandGroup(
+        "Manage connections to clusters",
+        {
+            "ls": Subcommand("context:LS", "List contexts", aliases=("list",)),
+            "use": Subcommand("context:USE", "Set the current context"),
+            "import": Subcommand("context:IMPORT", "Import a context from a file"),
+            "export": Subcommand("context:EXPORT", "Export a context to a file"),
+            "create": Subcommand("context:CREATE", "Create a context from certificate files"),
+            "inspect": Subcommand("context:INSPECT", "Show details of contexts"),
+            "rm": Subcommand("context:RM", "Remove contexts", aliases=("remove",)),
+        },
+    ),
+    "doctor": CommandGroup(
+        "Diagnose problems",
+        {"network": Subcommand("doctor:NETWORK", "Test the network between nodes")},
+        default="network",
+    ),
+    "system": CommandGroup(
+        "Show events, versions and disk usage",
+        {
+            "df": Subcommand("system:DF", "Show disk usage on the nodes"),
+            "events": Subcommand("system:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
+            "prune": Subcommand("system:PRUNE", "Remove unused images and the build cache"),
+            "version": Subcommand("system:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
+        },
+    ),
+}

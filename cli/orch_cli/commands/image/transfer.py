@@ -1,0 +1,239 @@
+"""``orch image pull|push|save|load|import``: moves images to and from nodes."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Final
+
+from orch_cli.commands.image.manage import call_nodes
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError
+from orch_cli.handler import CommandHandler
+from orch_proto import defaults
+
+if TYPE_CHECKING:
+    from orch_proto.node_pb2 import ImageSummary, RelayCall
+
+# ---- pull, push --------------------------------------------------------------------------------------------
+
+
+def _configure_pull(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="NAME[:TAG|@DIGEST]")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only the image name")
+    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    parser.add_argument(
+        "--platform",
+        default="",
+        metavar="OS/ARCH[/VARIANT]",
+        help="platform to pull (default: the best match for the node)",
+    )
+
+
+async def _run_pull(arguments: argparse.Namespace) -> int:
+    from orch_compose.syntax.short_forms import check_reference
+    from orch_proto.node_pb2 import ImagePullCall, RelayCall
+
+    if problem := check_reference(arguments.reference):
+        raise UsageError(f"{arguments.reference!r} is not a valid image name", problem, "use name:tag")
+    call = RelayCall(image_pull=ImagePullCall(reference=arguments.reference, platform=arguments.platform))
+    await _send(arguments, call, iter(()), f"pull {arguments.reference}")
+    print(arguments.reference)
+    return EXIT_OK
+
+
+def _configure_push(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="NAME[:TAG]")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only the image name")
+    parser.add_argument("--node", default="", metavar="NODE", help="node to use (default: any that has the image)")
+    parser.add_argument(
+        "--to-cluster", action="store_true", help="send missing layers to the other nodes instead of a registry"
+    )
+
+
+async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
+    from orch_cli.connection import control
+    from orch_cli.deploy.delivery import deliver_image
+
+    async with control(arguments.host) as stub:
+        delivered = await deliver_image(stub, arguments.reference, node=arguments.node, quiet=arguments.quiet)
+    if not delivered.received and not delivered.failed and not arguments.quiet:
+        print(f"all {len(delivered.up_to_date)} ready nodes already have the image", file=sys.stderr)
+    print(arguments.reference)
+    return EXIT_ERROR if delivered.failed else EXIT_OK
+
+
+async def _run_push(arguments: argparse.Namespace) -> int:
+    if arguments.to_cluster:
+        return await _run_push_to_cluster(arguments)
+    from orch_cli.connection import control
+    from orch_proto.node_pb2 import ImageInspectCall, ImagePushCall, NodeCall, RelayCall
+
+    action = f"push {arguments.reference}"
+    async with control(arguments.host) as stub:
+        call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.reference))
+        holders = await call_nodes(stub, call, arguments.node, action)
+    if len({holder.result.image_inspect.image.id for holder in holders}) > 1:
+        names = ", ".join(holder.node_hostname for holder in holders)
+        why = f"the name refers to different images on {names}"
+        raise CliError(f"cannot {action}", why, "select the source with --node NODE")
+    arguments.node = holders[0].node_id
+    await _send(arguments, RelayCall(image_push=ImagePushCall(reference=arguments.reference)), iter(()), action)
+    print(arguments.reference)
+    return EXIT_OK
+
+
+# ---- save -------------------------------------------------------------------------------------
+
+
+def _configure_save(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("references", metavar="IMAGE", nargs="+", help="names or IDs; shared layers are saved once")
+    parser.add_argument("-o", "--output", default="", metavar="FILE", help="output file (default: stdout)")
+    parser.add_argument(
+        "--node", default="", metavar="NODE", help="node to use (default: any that has the first image)"
+    )
+
+
+async def _run_save(arguments: argparse.Namespace) -> int:
+    from orch_cli.connection import control
+    from orch_cli.deploy.delivery import tagged_last
+    from orch_cli.deploy.transfer import send_to_node
+    from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, NodeCall, RelayCall
+
+    action = f"save {' '.join(arguments.references)}"
+    if not arguments.output and sys.stdout.isatty():
+        raise UsageError("standard output is a terminal", "an archive cannot be written to it", "use -o FILE or a pipe")
+    async with control(arguments.host) as stub:
+        inspect_call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.references[0]))
+        holders = await call_nodes(stub, inspect_call, arguments.node, action)
+        call = RelayCall(image_save=ImageSaveCall(references=arguments.references))
+        with _atomic_output(arguments.output) as file:
+            await send_to_node(
+                stub, call, iter(()), action=action, node=tagged_last(holders).node_id, on_data=file.write
+            )
+    return EXIT_OK
+
+
+@contextlib.contextmanager
+def _atomic_output(path: str) -> Iterator[BinaryIO]:
+    """Yields a file that atomically replaces ``path`` on success, or standard output if the path is empty."""
+    if not path:
+        yield sys.stdout.buffer
+        sys.stdout.buffer.flush()
+        return
+    try:
+        with tempfile.NamedTemporaryFile(dir=Path(path).absolute().parent, prefix=".orch-save-", delete=False) as file:
+            try:
+                yield file  # type: ignore[misc]  # a wrapper of a BinaryIO
+            except BaseException:
+                Path(file.name).unlink(missing_ok=True)
+                raise
+        Path(file.name).replace(path)
+    except OSError as error:
+        raise CliError(f"cannot write {path}", error.strerror or str(error), "check the path") from error
+
+
+# ---- load, import -----------------------------------------------------------------------------
+
+
+def _chunks(stream: BinaryIO, name: str) -> Iterator[bytes]:
+    """Yields a stream in chunks that fit into a relay frame."""
+    with stream:
+        while True:
+            try:
+                chunk = stream.read(defaults.RELAY_CHUNK_BYTES)
+            except OSError as error:
+                raise CliError(f"cannot read {name}", error.strerror or str(error)) from error
+            if not chunk:
+                return
+            yield chunk
+
+
+def _open(path: str) -> BinaryIO:
+    if path == "-":
+        if sys.stdin.isatty():
+            raise UsageError("standard input is a terminal", "expected an archive", "specify a file, or use a pipe")
+        return sys.stdin.buffer
+    try:
+        return open(path, "rb")
+    except OSError as error:
+        raise CliError(f"cannot read {path}", error.strerror or str(error), "check the path") from error
+
+
+def _configure_load(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "archive", metavar="FILE", nargs="?", default="", help="archive in docker save or OCI layout format"
+    )
+    parser.add_argument("-i", "--input", default="", metavar="FILE", help="archive to read (default: stdin)")
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
+    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+
+
+async def _run_load(arguments: argparse.Namespace) -> int:
+    from orch_proto.node_pb2 import ImageLoadCall, RelayCall
+
+    path = arguments.input or arguments.archive or "-"
+    stream = _open(path)
+    images = await _send(arguments, RelayCall(image_load=ImageLoadCall()), _chunks(stream, path), f"load {path}")
+    for image in images:
+        for reference in image.references or [image.id]:
+            print(f"Loaded image: {reference}")
+    return EXIT_OK
+
+
+def _configure_import(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("archive", metavar="FILE", help="tar archive of a root file system, or - for stdin")
+    parser.add_argument("reference", metavar="REPOSITORY[:TAG]")
+    parser.add_argument(
+        "-c",
+        "--change",
+        action="append",
+        default=[],
+        metavar="INSTRUCTION",
+        help="apply a Dockerfile instruction to the image configuration",
+    )
+    parser.add_argument(
+        "--platform",
+        default="",
+        metavar="OS/ARCH[/VARIANT]",
+        help="platform of the image (default: the node's platform)",
+    )
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
+    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+
+
+async def _run_import(arguments: argparse.Namespace) -> int:
+    from orch_proto.node_pb2 import ImageImportCall, RelayCall
+
+    stream = _open(arguments.archive)
+    call = RelayCall(
+        image_import=ImageImportCall(
+            reference=arguments.reference, changes=arguments.change, platform=arguments.platform
+        )
+    )
+    for image in await _send(arguments, call, _chunks(stream, arguments.archive), f"import {arguments.archive}"):
+        print(image.id)
+    return EXIT_OK
+
+
+async def _send(
+    arguments: argparse.Namespace, call: RelayCall, chunks: Iterator[bytes], action: str
+) -> list[ImageSummary]:
+    from orch_cli.connection import control
+    from orch_cli.deploy.transfer import send_to_node
+    from orch_cli.output.transfers import TransferDisplay
+
+    display = TransferDisplay(sys.stderr, quiet=arguments.quiet)
+    async with control(arguments.host) as stub:
+        result = await send_to_node(stub, call, chunks, action=action, node=arguments.node, display=display)
+    return list(result.images)
+
+
+PULL: Final = CommandHandler(_configure_pull, _run_pull)
+PUSH: Final = CommandHandler(_configure_push, _run_push)
+LOAD: Final = CommandHandler(_configure_load, _run_load)
+SAVE: Final = CommandHandler(_configure_save, _run_save)
+IMPORT: Final = CommandHandler(_configure_import, _run_import)
