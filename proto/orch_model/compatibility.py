@@ -11,7 +11,7 @@ from orch_model.image_mounts import image_mounts
 from orch_model.volume_drivers import file_system_of
 from orch_proto.objects_pb2 import EngineDescription, Task
 
-#: What agents state when they connect. Raise it when a release adds to `_FEATURES`.
+#: The version that agents report when they connect. Increase it when a release adds to `_FEATURES`.
 AGENT_PROTOCOL_VERSION: Final = 1
 #: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
 _FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = (
@@ -27,12 +27,12 @@ def required_protocol(task: Task) -> tuple[int, str]:
 
 
 def is_older_than(engine: EngineDescription, protocol_version: int) -> bool:
-    """Whether a node has described itself as an agent from before a protocol version."""
+    """Returns whether a node reports an agent that predates a protocol version."""
     return bool(engine.version) and engine.protocol_version < protocol_version
 
 
 def has_unknown_fields(message: Message) -> bool:
-    """Whether a newer version has set fields, at any depth, that this version does not know."""
+    """Returns whether a message has fields, at any depth, that this version does not know."""
     known = type(message)()
     known.CopyFrom(message)
     known.DiscardUnknownFields()

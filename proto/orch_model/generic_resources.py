@@ -1,7 +1,7 @@
-"""Generic resources: things such as GPUs or licences that nodes offer and tasks reserve. Pure.
+"""Generic resources, such as GPUs or licences, that nodes offer and tasks reserve.
 
 A node offers a kind either as a count (``licence=4``) or as named items (``gpu=a``, ``gpu=b``). A task always reserves
-a count. The rules are Swarm's (SwarmKit: api/genericresource).
+a count. The rules follow Swarm (SwarmKit: api/genericresource).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def parse_offers(texts: Iterable[str]) -> list[GenericResource]:
 
 
 def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
-    """Yields what is wrong with a task's reservations."""
+    """Yields the problems with a task's reservations."""
     seen = set()
     for each in reserved:
         if not _WORD.fullmatch(each.kind):
@@ -59,16 +59,16 @@ def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
 def claim(
     kind: str, count: int, offered: Iterable[GenericResource], taken: Iterable[GenericResource]
 ) -> list[GenericResource] | None:
-    """Picks `count` free resources of a kind on one node.
+    """Picks `count` free resources of one kind on a node.
 
     Args:
-        kind: case-sensitive.
-        count: how many the task reserves.
-        offered: all that the node offers.
-        taken: what the node's tasks hold; the node may have offered something else when they got it.
+        kind: the case-sensitive kind of resource.
+        count: the number that the task reserves.
+        offered: the node's resources.
+        taken: the resources that the node's tasks hold. The node may no longer offer all of them.
 
     Returns:
-        What to assign to the task, or None if too few are free.
+        The resources to assign to the task, or None if too few are free.
     """
     offers = [each for each in offered if each.kind == kind]
     held = [each for each in taken if each.kind == kind]

@@ -1,4 +1,4 @@
-"""The state of a job's current run, derived from its tasks. Pure; shared by the manager and the command line.
+"""The state of a job's current run, derived from its tasks.
 
 Every run has its own ``spec_version``, so the tasks of earlier runs never count.
 """
@@ -37,7 +37,7 @@ class JobSlot:
 
 
 def is_active(task: Task) -> bool:
-    """Returns whether a task is wanted and has not ended."""
+    """Returns whether a task should run and has not finished."""
     return max(task.desired_state, task.status.state) <= TASK_STATE_RUNNING
 
 

@@ -1,4 +1,4 @@
-"""What the mode of a service says: so many tasks, or one on every suitable node; and what a task's slot is then."""
+"""Rules derived from a service's spec: its mode, slots, task count and update monitoring period."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from orch_proto.types_pb2 import UpdateConfig
 #: The fields of ``ServiceMode`` that make a service a job.
 JOB_MODES = ("replicated_job", "global_job")
 
-#: Which place of its service a task has: a number from 1, or of a global service the id of the node that it is for.
+#: A task's position in its service: a number starting at 1, or the node ID for a global service.
 Slot = int | str
 
 
 def slot_of(task: Task) -> Slot:
-    """The task's place."""
+    """Returns the task's slot."""
     return task.slot or task.node_id
 
 
 def is_global(service: Service) -> bool:
-    """True when the service is to run on every node that takes tasks and meets its constraints."""
+    """Returns whether the service runs one task on every eligible node."""
     return service.spec.mode.WhichOneof("mode") in ("global", "global_job")
 
 
 def desired_tasks(service: Service) -> int | None:
-    """How many tasks a service is to have, or a job to complete; None until a global one's nodes are counted."""
+    """Returns the desired number of tasks or job completions; None until a global service's nodes are counted."""
     if service.spec.mode.HasField("replicated_job"):
         return service.spec.mode.replicated_job.total_completions
     if not is_global(service):

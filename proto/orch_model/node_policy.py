@@ -1,6 +1,6 @@
-"""A node's policy: which privileges (`orch_model.privileges`) its tasks may have. Pure.
+"""Node policy: which privileges (`orch_model.privileges`) a node's tasks may have.
 
-The plan, the scheduler and the agent all decide with this module. See docs/guides/node-policy.md for the rules.
+The plan, the scheduler and the agent all use this module. See docs/guides/node-policy.md for the rules.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Platform names, and which platform runs the images of which other.
+"""Platform names and image compatibility between platforms.
 
-Sources: OCI image specification, image-index.md, "Platform Variants"; containerd's normalization and matching rules.
+Sources: OCI image specification, image-index.md, "Platform Variants"; containerd's normalisation and matching rules.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ class ImagePlatform:
 
     @staticmethod
     def of(system: str, architecture: str, variant: str = "") -> ImagePlatform:
-        """Normalize the fields of an index entry or an image config."""
+        """Normalises the fields of an index entry or an image config."""
         architecture, implied = _ALIASES.get(architecture.lower(), (architecture.lower(), ""))
         variant = (f"v{variant}" if variant[:1].isdigit() else variant.lower()).removesuffix(".0") or implied
         return ImagePlatform(system.lower() or "linux", architecture, _SYNONYMS.get((architecture, variant), variant))
 
     @staticmethod
     def parse(text: str) -> ImagePlatform:
-        """Parse `[linux/]ARCHITECTURE[/VARIANT]`.
+        """Parses `[linux/]ARCHITECTURE[/VARIANT]`.
 
         Raises:
-            ValueError: the text is not one Linux platform.
+            ValueError: the text does not name exactly one Linux platform.
         """
         match = re.fullmatch(r"(?:linux/)?([\w-]+)(?:/([\w.]+))?", text.lower())
         if not match or not _ARCHITECTURE.fullmatch(normal_architecture(match[1])):
@@ -63,23 +63,23 @@ class ImagePlatform:
         return ImagePlatform.of("linux", match[1], match[2] or "")
 
     def with_older_variants(self) -> tuple[ImagePlatform, ...]:
-        """This platform and the older variants of its architecture, best first."""
+        """Returns this platform and the older variants of its architecture, best first."""
         known = _VARIANTS.get(self.architecture, ("",))
         older = known[: known.index(self.variant)] if self.variant in known else known[:1]
         return (self, *(replace(self, variant=variant) for variant in reversed(older)))
 
     def runnable(self) -> tuple[ImagePlatform, ...]:
-        """All platforms whose images a machine of this platform runs, best first and 32-bit ones last."""
+        """Returns all platforms whose images run on this one, best first and 32-bit last."""
         narrow = _32_BIT.get(self.architecture)
         return self.with_older_variants() + (ImagePlatform(self.os, *narrow).with_older_variants() if narrow else ())
 
 
 def normal_architecture(name: str) -> str:
-    """The OCI name of an architecture: x86_64 is amd64."""
+    """Returns the OCI name of an architecture, such as amd64 for x86_64."""
     return _ALIASES.get(name.lower(), (name.lower(), ""))[0]
 
 
 def can_run(node_architecture: str, image_architecture: str) -> bool:
-    """Whether a node runs images of an architecture. An image that names none runs anywhere."""
+    """Returns whether a node can run images of an architecture. An image without one runs anywhere."""
     node = normal_architecture(node_architecture)
     return normal_architecture(image_architecture) in ("", node, _32_BIT.get(node, ("", ""))[0])

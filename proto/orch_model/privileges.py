@@ -31,7 +31,7 @@ DEVICE: Final = "device:"
 BIND: Final = "bind:"
 BIND_READ_ONLY: Final = "bind-ro:"
 NETWORK_VOLUMES: Final = "network-volumes"
-#: Words for the node's own namespaces, by their field in NamespaceModes.
+#: The privilege for each host namespace, by its field in NamespaceModes.
 _HOST_NAMESPACES: Final = {
     "pid": "host-pid",
     "ipc": "host-ipc",
@@ -46,7 +46,7 @@ _LEADING_OUT: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
-#: The needs of a network (see `network_needs`) that are also privileges.
+#: The network features (see `orch_model.network.features`) that are also privileges.
 _OF_NETWORKS: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
 _PLAIN: Final = frozenset(
     [
@@ -60,7 +60,7 @@ _PLAIN: Final = frozenset(
         *_HOST_NAMESPACES.values(),
     ]
 )
-#: All policies, for people.
+#: A list of all privileges, for help and error messages.
 KNOWN_PRIVILEGES: Final = ", ".join(
     [
         PRIVILEGED,
@@ -85,7 +85,7 @@ def required_by_task(task: Task) -> tuple[str, ...]:
 
 
 def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
-    """What a container on networks with these needs asks for, each once, in order."""
+    """Returns the privileges that a container and its networks need, in order and without duplicates."""
     words = [need for need in network_needs if need in _OF_NETWORKS]
     if container.privileges.privileged:
         words.append(PRIVILEGED)
@@ -112,7 +112,7 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
 
 
 def required_to_mount(file_system: FileSystem) -> list[str]:
-    """Returns the policies that a volume's file system needs.
+    """Returns the privileges needed to mount a volume's file system.
 
     Types that are not known to be safe need ``privileged``: overlay, proc, devtmpfs and others expose the node.
     """
@@ -127,7 +127,7 @@ def required_to_mount(file_system: FileSystem) -> list[str]:
 
 
 def _device_privilege(path: str) -> str:
-    """A path identifies a device only where containers cannot put a link or a device node of their choice."""
+    """Returns the privilege for a device. Its path is trusted only where containers cannot create links or devices."""
     path = normal_path(path)
     return DEVICE + path if is_below(path, "/dev") and not is_below(path, "/dev/shm") else PRIVILEGED  # noqa: S108
 
@@ -138,7 +138,7 @@ def bind_privilege(source: str, *, read_only: bool) -> str:
 
 
 def privilege_problem(word: str) -> str:
-    """Why a word is no policy; empty when it is one."""
+    """Returns why `word` is not a valid privilege, or an empty string."""
     if word in _PLAIN or (word.startswith(CAPABILITY) and word.removeprefix(CAPABILITY) in _LEADING_OUT):
         return ""
     if split_path(word)[1].startswith("/") and word.isprintable():
@@ -159,7 +159,7 @@ def normalize(word: str) -> str:
 
 
 def normal_path(path: str) -> str:
-    """Like `posixpath.normpath`, but also collapses two leading slashes."""
+    """Normalises a path like `posixpath.normpath`, but also collapses two leading slashes."""
     return posixpath.normpath(path).replace("//", "/")
 
 

@@ -1,4 +1,4 @@
-"""What the cluster keeps logins for registries under; the command line and the managers must agree on it."""
+"""Registry names, and the names of the secrets that hold registry credentials."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MARK: Final = "login."
 
 
 def registry_of(image: str) -> str:
-    """The registry of an image's name: its first part, if that could not be a repository's."""
+    """Returns an image's registry: the first component if it looks like a host, otherwise Docker Hub."""
     first, slash, _ = image.partition("/")
     if slash and (first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()):
         return DEFAULT_REGISTRY if first == _DEFAULT_ALIAS else first
@@ -22,7 +22,7 @@ def registry_of(image: str) -> str:
 
 
 def login_name(registry: str, stack: str = "") -> str:
-    """Name of the secret that holds a login: of a stack, or without one of the whole cluster."""
+    """Returns the name of the secret with a registry's credentials, for a stack or for the whole cluster."""
     prefix = f"{stack}_{_MARK}" if stack else _MARK
     plain = re.sub(r"[^A-Za-z0-9.-]", "_", registry).strip("_")
     if len(prefix) + len(plain) > defaults.SECRET_NAME_LENGTH:
@@ -31,10 +31,10 @@ def login_name(registry: str, stack: str = "") -> str:
 
 
 def stack_of(name: str) -> str:
-    """The stack in a login's name; empty for one of the whole cluster."""
+    """Returns the stack that a credentials secret belongs to, or an empty string if it is cluster-wide."""
     return name.rpartition(f"_{_MARK}")[0]
 
 
 def is_cluster_login(name: str) -> bool:
-    """Whether a secret of this name would hold a login of the whole cluster."""
+    """Returns whether a secret with this name holds cluster-wide registry credentials."""
     return name.startswith(_MARK)

@@ -1,8 +1,8 @@
-"""Whether a task that ended is replaced, and when. Pure; asked by the leader, and by an agent that no leader speaks to.
+"""The restart policy: whether and when a finished task is replaced.
 
-Swarm's policy (SwarmKit: manager/orchestrator/restart/restart.go), and a back-off for crash loops: the first failures
-in a row are replaced after the policy's delay, from then on the delay doubles up to a ceiling; a run of ten minutes
-starts the count anew.
+The leader applies it, and so does an agent that cannot reach a leader. It follows Swarm (SwarmKit:
+manager/orchestrator/restart/restart.go) and adds a backoff for crash loops. The first consecutive failures use the
+policy's delay. After that, the delay doubles up to a maximum. Running for ten minutes resets the count.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ _PROGRAM_ENDS = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, Tas
 
 @dataclass(frozen=True, slots=True)
 class RestartDecision:
-    """What follows from the end of a task."""
+    """The result of applying the restart policy to a finished task."""
 
-    #: Whether another one takes its slot.
+    #: Whether a new task takes over the slot.
     restart: bool
-    #: How long that one waits in READY.
+    #: How long the replacement waits in READY.
     delay_ms: int
-    #: Failures in a row, the ended task included; the replacement carries it.
+    #: The number of consecutive failures, including this one. The replacement inherits it.
     count: int
-    #: A sentence.
+    #: A human-readable explanation.
     reason: str
 
 
 def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, now_ms: int) -> int:
-    """How many tasks of a slot were restarts of this version, within the window.
+    """Counts the restarts of a slot within a time window.
 
     Args:
-        history: every task of the slot that is still known.
-        spec_version: only tasks of it count: a new version starts anew.
-        window_ms: 0 means for ever.
-        now_ms: end of the window.
+        history: all known tasks of the slot.
+        spec_version: the version whose tasks count. A new version resets the count.
+        window_ms: the length of the window, or 0 for no limit.
+        now_ms: the end of the window.
     """
     same = sorted(
         (task for task in history if task.spec_version == spec_version), key=lambda task: task.meta.created_at_unix_ms
@@ -53,7 +53,7 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
 
 
 def backoff_ms(policy: RestartPolicy, count: int) -> int:
-    """The delay before the replacement after `count` failures in a row."""
+    """Returns the restart delay after `count` consecutive failures."""
     base = policy.delay_ms if policy.HasField("delay_ms") else defaults.RESTART_DELAY_MS
     ceiling = policy.max_delay_ms if policy.HasField("max_delay_ms") else max(base, defaults.RESTART_MAX_DELAY_MS)
     doublings = count - defaults.RESTART_BACKOFF_FREE
@@ -68,7 +68,7 @@ def was_lost(task: Task) -> bool:
 
 
 def stop_wait_ms(old: Task) -> int:
-    """Returns how long a replacement waits at most for this task to stop."""
+    """Returns the longest time that a replacement waits for this task to stop."""
     return defaults.OLD_TASK_WAIT_MS + old.spec.container.stop_delay_ms + old.spec.container.stop_grace_ms
 
 
@@ -80,13 +80,13 @@ def _ran_ms(task: Task) -> int:
 
 
 def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: int) -> RestartDecision:
-    """What to do about a task that ended by itself.
+    """Decides whether and when to replace a task that finished without being stopped.
 
     Args:
-        task: the one that ended.
-        history: every task of its slot that is still known, `task` included.
-        policy: of the service as it is now.
-        now_ms: time of the decision.
+        task: the finished task.
+        history: all known tasks of its slot, including `task`.
+        policy: the service's current restart policy.
+        now_ms: the current time.
     """
     condition = policy.condition or RestartCondition.RESTART_CONDITION_ANY
     if condition == RestartCondition.RESTART_CONDITION_NONE:
@@ -104,7 +104,7 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)
         if done >= policy.max_attempts:
             return RestartDecision(
-                restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, its restart policy's max_attempts"
+                restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, reaching max_attempts"
             )
     crashed_late = _ran_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
     count = 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
@@ -114,6 +114,6 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
 
 
 def state_reason(task: Task) -> str:
-    """How a task ended, for the sentence that its replacement carries."""
+    """Describes how a task finished, for the status message of its replacement."""
     name = TaskState.Name(task.status.state).removeprefix("TASK_STATE_").lower()
     return f"{name} ({task.status.error})" if task.status.error else name

@@ -22,7 +22,7 @@ DISK_TYPES: Final = frozenset(
 )
 #: Shown in place of a password.
 REDACTED: Final = "(hidden)"
-#: The names of anonymous volumes begin with this, followed by the id of their task.
+#: Anonymous volume names start with this prefix, followed by the task ID.
 ANONYMOUS_PREFIX: Final = "anon-"
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)
 #: One mount option. CIFS writes a comma inside a password as two commas.

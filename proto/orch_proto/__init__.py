@@ -1,1 +1,1 @@
-"""The wire contract: protobuf messages and services, defaults and limits."""
+"""The wire protocol: protobuf messages and services, and the table of defaults and limits."""

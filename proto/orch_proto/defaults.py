@@ -1,8 +1,7 @@
-"""Every default and limit of orch, once: value, unit, bounds and the reason.
+"""All of orch's defaults and limits, each with its value, unit and rationale.
 
-``docs/defaults.md`` is generated from this table (``python proto/orch_proto/defaults_page.py``); code takes the values
-from the constants below, never from literals of its own. Where Swarm has a default it is Swarm's; the
-reason says so.
+Code uses these constants instead of literals. ``python proto/orch_proto/defaults_page.py`` generates
+``docs/defaults.md`` from the table. Defaults match Swarm's unless the rationale says otherwise.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ KIB: Final = 1024
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row: the name by which documentation and errors call it, and why it is what it is."""
+    """One row of the table: a default or a limit, with its documented name and rationale."""
 
     group: str
     name: str
@@ -62,22 +61,22 @@ AUDIT_WINDOW_MS: Final = _integer(_G, "window for denials", 60_000, "ms", "defau
 
 # ---- services --------------------------------------------------------------------------------------
 _G = "Services"
-REPLICAS: Final = _integer(_G, "replicas", 1, "count", "default", "Swarm's; Compose may leave replicas out")
+REPLICAS: Final = _integer(_G, "replicas", 1, "count", "default", "as in Swarm")
 RESTART_DELAY_MS: Final = _integer(_G, "restart_policy.delay", 5_000, "ms", "default", "Swarm's")
 RESTART_MAX_DELAY_MS: Final = _integer(
     _G,
-    "restart back-off ceiling",
+    "maximum restart backoff",
     300_000,
     "ms",
     "default",
-    "a crash loop slows down to once in five minutes instead of Swarm's constant delay; "
-    "a delay of 0 s stays 0 for the first failures",
+    "a crash loop slows to one restart in five minutes (Swarm: constant delay); a delay of 0 s stays 0 for "
+    "the first failures",
 )
 RESTART_BACKOFF_RESET_MS: Final = _integer(
-    _G, "restart back-off reset", 600_000, "ms", "default", "a task that ran ten minutes is no crash loop"
+    _G, "restart back-off reset", 600_000, "ms", "default", "a task that ran for ten minutes is not in a crash loop"
 )
 RESTART_BACKOFF_FREE: Final = _integer(
-    _G, "restarts before back-off", 3, "count", "default", "one bad moment must not slow down the healing"
+    _G, "restarts before back-off", 3, "count", "default", "a brief outage must not slow down recovery"
 )
 RESTART_BACKOFF_BASE_MS: Final = _integer(
     _G,
@@ -85,7 +84,7 @@ RESTART_BACKOFF_BASE_MS: Final = _integer(
     100,
     "ms",
     "default",
-    "what a delay shorter than this doubles from, once the back-off begins",
+    "the backoff starts from this value if the restart delay is shorter",
 )
 NODE_POLICY: Final = _text(
     _G,
@@ -117,7 +116,7 @@ UPDATE_DELAY_MS: Final = _integer(_G, "update_config.delay", 0, "ms", "default",
 UPDATE_MONITOR_MS: Final = _integer(_G, "update_config.monitor", 5_000, "ms", "default", "Swarm's")
 UPDATE_MAX_FAILURE_RATIO: Final = _real(_G, "update_config.max_failure_ratio", 0.0, "ratio", "default", "Swarm's")
 UPDATE_PROGRESS_DEADLINE_MS: Final = _integer(
-    _G, "update progress deadline", 600_000, "ms", "default", "an update never waits for ever (Swarm does)"
+    _G, "update progress deadline", 600_000, "ms", "default", "an update never hangs (Swarm: no deadline)"
 )
 STOP_GRACE_MS: Final = _integer(_G, "stop_grace_period", 10_000, "ms", "default", "Swarm's; then SIGKILL")
 STOP_SIGNAL: Final = _text(_G, "stop_signal", "SIGTERM", "Swarm's, unless the image names one")
@@ -127,7 +126,7 @@ STOP_DELAY_MS: Final = _integer(
     2_000,
     "ms",
     "default",
-    "the longest wait for balancers and clients to let go of a task before its stop signal; mostly much less",
+    "the longest wait for connections to drain before the stop signal; usually much shorter",
 )
 DISCONNECT_GRACE_MS: Final = _integer(
     _G, "x-orch.disconnect_grace", 0, "ms", "default", "Swarm's: replaced when the node is DOWN"
@@ -140,9 +139,7 @@ BUILD_STEP_BYTES: Final = _integer(
     _G, "writable layer of a build step", 32768 * MIB, "bytes", "limit", "enough for GPU toolkits"
 )
 STORAGE_MIN_BYTES: Final = _integer(_G, "smallest storage_opt.size", MIB, "bytes", "limit", "room for a file system")
-PIDS_LIMIT: Final = _integer(
-    _G, "resources.limits.pids", 4096, "count", "default", "a fork bomb ends in its own cgroup"
-)
+PIDS_LIMIT: Final = _integer(_G, "resources.limits.pids", 4096, "count", "default", "contains a fork bomb")
 MIN_NANO_CPUS: Final = _integer(
     _G, "smallest CPU limit or reservation", 1_000_000, "nano CPUs", "limit", "Swarm's: 0.001 CPU"
 )
@@ -164,9 +161,9 @@ HEALTH_START_PERIOD_MS: Final = _integer(_G, "start_period", 0, "ms", "default",
 HEALTH_START_INTERVAL_MS: Final = _integer(
     _G, "start_interval", 5_000, "ms", "default", "Docker's; used within the start period"
 )
-HEALTH_OUTPUT_BYTES: Final = _integer(_G, "kept output of a probe", 4096, "bytes", "limit", "Docker's")
+HEALTH_OUTPUT_BYTES: Final = _integer(_G, "stored output of a probe", 4096, "bytes", "limit", "Docker's")
 HOOK_TIMEOUT_MS: Final = _integer(
-    _G, "longest post_start command", 300_000, "ms", "limit", "a start that hangs must be seen; most take a second"
+    _G, "post_start timeout", 300_000, "ms", "limit", "exposes a hung start; most hooks take a second"
 )
 HEALTH_MIN_MS: Final = _integer(_G, "smallest interval or timeout", 1, "ms", "limit", "Docker's")
 
@@ -207,9 +204,7 @@ NODE_CLAIMS_BYTES: Final = _integer(
 SERVICE_CLAIMS_BYTES: Final = _integer(
     _G, "volume claims of a service on a node", 64 * KIB, "bytes", "limit", "leaves room for other services"
 )
-STACK_HISTORY: Final = _integer(
-    _G, "versions kept of a stack", 10, "count", "limit", "enough to go back a week of deploys"
-)
+STACK_HISTORY: Final = _integer(_G, "stack versions kept", 10, "count", "limit", "about a week of deploys")
 STACK_HISTORY_BYTES: Final = _integer(
     _G, "earlier versions of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"
 )
@@ -221,7 +216,9 @@ MESSAGE_BYTES: Final = _integer(
     _G, "gRPC message of Raft or assignments", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's"
 )
 REQUEST_BYTES: Final = _integer(_G, "gRPC request", 20 * MIB, "bytes", "limit", "the largest stack and its source")
-RESPONSE_BYTES: Final = _integer(_G, "gRPC response", 128 * MIB, "bytes", "limit", "plans, and answers of all nodes")
+RESPONSE_BYTES: Final = _integer(
+    _G, "gRPC response", 128 * MIB, "bytes", "limit", "plans, and responses from all nodes"
+)
 LIST_PAGE_BYTES: Final = _integer(_G, "page of a list", 3 * MIB, "bytes", "limit", "below gRPC's default limit")
 ENTRY_BYTES: Final = _integer(_G, "Raft log entry", 1_572_864, "bytes", "limit", "Swarm's 1.5 MiB")
 BATCH_BYTES: Final = _integer(_G, "batch of a split write", MIB, "bytes", "limit", "fits into one log entry")
@@ -232,7 +229,7 @@ TRANSACTION_BYTES: Final = _integer(
     _G, "largest transaction", 80 * MIB, "bytes", "limit", "an update of the largest stack, with what it replaces"
 )
 TRANSACTION_CHANGES: Final = _integer(_G, "changes in a batch", 200, "count", "limit", "Swarm's")
-STACK_FILE_BYTES: Final = _integer(_G, "stack file", 5 * MIB, "bytes", "limit", "larger is no stack file")
+STACK_FILE_BYTES: Final = _integer(_G, "stack file", 5 * MIB, "bytes", "limit", "far larger than real stack files")
 STACK_VALUES: Final = _integer(
     _G, "values in a stack", 500_000, "count", "limit", "after expanding aliases, extends and include; bounds load time"
 )
@@ -240,18 +237,23 @@ STACK_FILES: Final = _integer(_G, "files in a stack", 1000, "count", "limit", "c
 STACK_INCLUDE_DEPTH: Final = _integer(_G, "nested includes", 64, "count", "limit", "far more than real projects use")
 FETCH_CHAINS_MAX: Final = _integer(
     _G,
-    "layers that a node says it has",
+    "cached layers that a node reports",
     4096,
     "count",
     "limit",
-    "a request of 300 KiB; others are sent again",
+    "a 300 KiB request; unreported layers are sent again",
 )
 IMAGE_GC_HIGH_PERCENT: Final = _integer(
-    _G, "disk use at which unwanted images go", 85, "%", "default", "the kubelet's; Swarm removes none"
+    _G,
+    "disk usage that starts image garbage collection",
+    85,
+    "%",
+    "default",
+    "as in the kubelet; Swarm never removes images",
 )
-IMAGE_GC_LOW_PERCENT: Final = _integer(_G, "disk use at which no more of them go", 80, "%", "default", "the kubelet's")
+IMAGE_GC_LOW_PERCENT: Final = _integer(_G, "disk usage that stops it", 80, "%", "default", "as in the kubelet")
 WANTED_IMAGES_MAX: Final = _integer(
-    _G, "images that a node asks about at once", 1000, "count", "limit", "a message of some 300 KiB"
+    _G, "images per garbage collection query", 1000, "count", "limit", "a message of about 300 KiB"
 )
 RELAY_CHUNK_BYTES: Final = _integer(
     _G, "data frame of a relay", 256 * KIB, "bytes", "limit", "keeps the event loop responsive"
@@ -260,14 +262,14 @@ RELAY_CHUNK_BYTES: Final = _integer(
 # ---- networks --------------------------------------------------------------------------------------
 _G = "Networks"
 ADDRESS_POOL: Final = _text(_G, "address pool", "10.0.0.0/8", "Swarm's")
-SUBNET_PREFIX_LENGTH: Final = _integer(_G, "subnet cut from the pool", 24, "prefix length", "default", "Swarm's")
+SUBNET_PREFIX_LENGTH: Final = _integer(_G, "automatic subnet size", 24, "prefix length", "default", "Swarm's")
 SUBNET_PREFIX_LENGTH_IPV6: Final = _integer(
     _G,
-    "IPv6 subnet cut from the pool",
+    "automatic IPv6 subnet size",
     64,
     "prefix length",
     "default",
-    "as every IPv6 subnet (RFC 4291); the pool is the cluster's own /48 of unique local addresses (RFC 4193)",
+    "the standard size (RFC 4291); the pool is the cluster's own /48 of unique local addresses (RFC 4193)",
 )
 FALLBACK_ADDRESS_POOLS: Final = _text(
     _G,
@@ -288,7 +290,7 @@ VNI_FIRST: Final = _integer(
     _G, "first VXLAN identifier", 4097, "count", "default", "leaves the range of VLAN ids free, as Swarm does"
 )
 VNI_DOCTOR: Final = _integer(
-    _G, "VXLAN identifier of examinations", (1 << 24) - 1, "count", "default", "no network gets it: orch doctor network"
+    _G, "VXLAN identifier for diagnostics", (1 << 24) - 1, "count", "default", "reserved for `orch doctor network`"
 )
 DATA_PATH_PORT: Final = _integer(_G, "VXLAN port", 4789, "port", "default", "RFC 7348")
 ADDRESS_CHECK_INTERVAL_MS: Final = _integer(
@@ -297,34 +299,32 @@ ADDRESS_CHECK_INTERVAL_MS: Final = _integer(
 DATA_PATH_PORT_FIRST: Final = _integer(_G, "lowest VXLAN port", 1024, "port", "limit", "Swarm's")
 DATA_PATH_PORT_LAST: Final = _integer(_G, "highest VXLAN port", 49_151, "port", "limit", "Swarm's")
 DNS_TTL_S: Final = _integer(
-    _G, "TTL of task names", 5, "s", "default", "an address that has gone must be forgotten soon (Swarm: 600)"
+    _G, "TTL of task names", 5, "s", "default", "stale addresses must expire quickly (Swarm: 600)"
 )
 NETWORK_MTU: Final = _integer(_G, "MTU of an overlay", 1450, "bytes", "default", "1500 less VXLAN's 50")
 NETWORK_MTU_MIN: Final = _integer(
-    _G, "smallest MTU of a network", 576, "bytes", "limit", "what every host takes (RFC 791)"
+    _G, "smallest MTU of a network", 576, "bytes", "limit", "every host accepts it (RFC 791)"
 )
-NETWORK_MTU_MIN_IPV6: Final = _integer(_G, "the same with IPv6", 1280, "bytes", "limit", "RFC 8200")
-NETWORK_MTU_MAX: Final = _integer(_G, "largest MTU of a network", 65_535, "bytes", "limit", "that of IP")
+NETWORK_MTU_MIN_IPV6: Final = _integer(_G, "smallest MTU with IPv6", 1280, "bytes", "limit", "RFC 8200")
+NETWORK_MTU_MAX: Final = _integer(_G, "largest MTU of a network", 65_535, "bytes", "limit", "the largest IP packet")
 
 # ---- scheduling ------------------------------------------------------------------------------------
 _G = "Scheduling"
-FAULTY_NODE_FAILURES: Final = _integer(
-    _G, "failures that make a node the last choice", 5, "count", "default", "Swarm's"
-)
+FAULTY_NODE_FAILURES: Final = _integer(_G, "task failures that deprioritise a node", 5, "count", "default", "Swarm's")
 FAULTY_NODE_WINDOW_MS: Final = _integer(_G, "window of those failures", 300_000, "ms", "default", "Swarm's")
-TASK_HISTORY_MAX: Final = _integer(_G, "most old tasks kept per slot", 1_000, "count", "limit", "bounds the store")
+TASK_HISTORY_MAX: Final = _integer(_G, "maximum task history per slot", 1_000, "count", "limit", "bounds the store")
 JOB_VOLUME_CLAIMS: Final = _integer(
     _G, "volume claims of a job", 16, "count", "limit", "per node and volume; keeps node objects small"
 )
-TASK_HISTORY: Final = _integer(_G, "old tasks kept per slot", 5, "count", "default", "Swarm's")
+TASK_HISTORY: Final = _integer(_G, "task history per slot", 5, "count", "default", "Swarm's")
 
 # ---- agents and managers ---------------------------------------------------------------------------
 _G = "Agents and managers"
 HEARTBEAT_PERIOD_MIN_MS: Final = _integer(
-    _G, "shortest heartbeat period", 500, "ms", "limit", "below it jitter and scheduling of a busy host count as death"
+    _G, "shortest heartbeat period", 500, "ms", "limit", "with less, a busy host would be marked as down"
 )
 HEARTBEAT_PERIOD_MAX_MS: Final = _integer(
-    _G, "longest heartbeat period", 300_000, "ms", "limit", "a node is believed alive for three of them"
+    _G, "longest heartbeat period", 300_000, "ms", "limit", "detecting a dead node takes three periods"
 )
 HEARTBEAT_PERIOD_MS: Final = _integer(_G, "heartbeat", 5_000, "ms", "default", "Swarm's")
 HEARTBEAT_JITTER_MS: Final = _integer(_G, "heartbeat jitter", 500, "ms", "default", "Swarm's")
@@ -351,19 +351,19 @@ SHUTDOWN_LEADER_WAIT_MS: Final = _integer(
 SYSTEMD_CALL_MS: Final = _integer(_G, "wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
 ALONE_AFTER_MS: Final = _integer(
     _G,
-    "session lost until an agent restarts tasks itself",
+    "time disconnected before an agent restarts tasks itself",
     15_000,
     "ms",
     "default",
-    "longer than a change of leader takes; a leader that cannot reach the node has marked it DOWN by then",
+    "longer than a leader election; a leader that cannot reach the node has marked it DOWN by then",
 )
 REPLACEMENTS_KEPT: Final = _integer(
     _G,
-    "ended tasks of a slot that an agent alone keeps",
+    "task history per slot on a disconnected agent",
     5,
     "count",
     "default",
-    "the leader's history; or max_attempts + 1, if that is more",
+    "as on the leader, or max_attempts + 1 if that is larger",
 )
 STATUS_BATCH_ITEMS: Final = _integer(_G, "task statuses in one batch", 10_000, "count", "limit", "Swarm's")
 ASSIGNMENT_BATCH_CHANGES: Final = _integer(_G, "changes in one assignment message", 100, "count", "limit", "Swarm's")
@@ -389,16 +389,14 @@ NODE_TEXT_LENGTH: Final = _integer(
     _G, "characters in a node's name or problem", 253, "count", "limit", "the longest DNS name (RFC 1035)"
 )
 NODE_FREE_INODES: Final = _integer(_G, "free inodes needed", 100, "count", "limit", "the files of a few tasks")
-RPC_TIMEOUT_MS: Final = _integer(
-    _G, "unary call", 10_000, "ms", "default", "longer than a slow disk's sync, shorter than patience"
-)
+RPC_TIMEOUT_MS: Final = _integer(_G, "unary call", 10_000, "ms", "default", "allows for a sync on a slow disk")
 LEADER_WAIT_MS: Final = _integer(
-    _G, "wait for a leader", 5_000, "ms", "default", "an election takes less; then the caller is told that none leads"
+    _G, "wait for a leader", 5_000, "ms", "default", "longer than an election; then the call fails"
 )
 MANAGER_PROBE_TIMEOUT_MS: Final = _integer(
     _G, "probe of another manager", 2000, "ms", "limit", "`cluster info` must answer without a quorum"
 )
-NODE_CALL_TIMEOUT_MS: Final = _integer(_G, "question to a node", 5_000, "ms", "default", "Swarm's dispatcher time-out")
+NODE_CALL_TIMEOUT_MS: Final = _integer(_G, "call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout")
 CLIENT_PROBE_INTERVAL_MS: Final = _integer(
     _G, "silence before `orch` probes its manager", 500, "ms", "default", "a probe is one empty read"
 )
@@ -406,40 +404,38 @@ CLIENT_PROBE_TIMEOUT_MS: Final = _integer(
     _G, "probe of a manager by `orch`", 1_500, "ms", "default", "two missed probes outlast an election"
 )
 CLIENT_RECONNECT_MS: Final = _integer(
-    _G, "`orch` reconnects to a manager for", 30_000, "ms", "default", "enough for a manager to restart"
+    _G, "time that `orch` spends reconnecting", 30_000, "ms", "default", "enough for a manager to restart"
 )
 TRANSFER_PROGRESS_MS: Final = _integer(
     _G, "interval of image transfer progress", 250, "ms", "default", "looks continuous on a terminal"
 )
 DISK_CALL_TIMEOUT_MS: Final = _integer(
-    _G, "question that makes a node walk through its disk", 60_000, "ms", "default", "millions of files take that long"
+    _G, "call that scans a node's disk", 60_000, "ms", "default", "allows for millions of files"
 )
 WATCH_QUEUE_EVENTS: Final = _integer(
-    _G, "events a slow watcher may lag", 10_000, "count", "limit", "then it must read anew"
+    _G, "events a slow watcher may lag", 10_000, "count", "limit", "then it must restart its watch"
 )
 RECONCILE_INTERVAL_MS: Final = _integer(
     _G,
-    "comparison of the kernel with what is wanted",
+    "reconciliation of kernel state",
     30_000,
     "ms",
     "default",
     "drift is repaired within half a minute",
 )
-MANAGER_PORT: Final = _integer(_G, "managers listen on", 2377, "port", "default", "Swarm's")
+MANAGER_PORT: Final = _integer(_G, "manager port", 2377, "port", "default", "Swarm's")
 JOIN_PORT_OFFSET: Final = _integer(
     _G,
-    "the port for joining, above the managers' one",
+    "join port, relative to the manager port",
     1,
     "count",
     "default",
-    "who joins has no certificate yet, and a port either asks for one or does not",
+    "joining nodes have no certificate yet, and the manager port requires one",
 )
 NODE_METRICS_PORT: Final = _integer(_G, "metrics of a node", 9323, "port", "default", "Docker's engine port")
-MANAGER_METRICS_PORT: Final = _integer(_G, "metrics of a manager", 9324, "port", "default", "beside the node's")
+MANAGER_METRICS_PORT: Final = _integer(_G, "metrics of a manager", 9324, "port", "default", "next to the node's port")
 
-BACKUP_BYTES: Final = _integer(
-    _G, "backup that is taken", 2 * 1024 * MIB, "bytes", "limit", "a state is kept in memory"
-)
+BACKUP_BYTES: Final = _integer(_G, "largest backup", 2 * 1024 * MIB, "bytes", "limit", "the state is held in memory")
 
 # ---- consensus -------------------------------------------------------------------------------------
 _G = "Consensus"
@@ -450,59 +446,59 @@ KEEP_ENTRIES: Final = _integer(
 RAFT_HEARTBEAT_MS: Final = _integer(_G, "heartbeat of the leader", 100, "ms", "default", "etcd's")
 RAFT_ELECTION_MS: Final = _integer(
     _G,
-    "silence of the leader until an election, at least",
+    "minimum election timeout",
     800,
     "ms",
     "default",
-    "at most twice that, at random: a new leader within 2 s",
+    "randomised up to twice this, which elects a new leader within 2 s",
 )
-RAFT_CHUNK_BYTES: Final = _integer(_G, "piece of a snapshot in transfer", MIB, "bytes", "limit", "below gRPC's bound")
+RAFT_CHUNK_BYTES: Final = _integer(_G, "snapshot chunk", MIB, "bytes", "limit", "below gRPC's limit")
 RAFT_CHUNK_TIMEOUT_MS: Final = _integer(
-    _G, "piece of a snapshot", 10_000, "ms", "default", "a receiver that takes longer has gone"
+    _G, "snapshot chunk timeout", 10_000, "ms", "default", "a slower receiver counts as unreachable"
 )
 RAFT_QUEUE_MESSAGES: Final = _integer(
-    _G, "messages waiting for one manager", 4096, "count", "limit", "Swarm's; more are dropped and sent anew"
+    _G, "messages queued for one manager", 4096, "count", "limit", "as in Swarm; the excess is dropped and resent"
 )
-RAFT_QUEUE_BYTES: Final = _integer(_G, "data waiting for one manager", 64 * MIB, "bytes", "limit", "bounds memory")
+RAFT_QUEUE_BYTES: Final = _integer(_G, "data queued for one manager", 64 * MIB, "bytes", "limit", "bounds memory")
 PROPOSAL_TIMEOUT_MS: Final = _integer(
     _G,
     "proposal",
     10_000,
     "ms",
     "default",
-    "never waits for ever (Swarm does); the error says that the outcome is unknown",
+    "a write never hangs (Swarm: no timeout); the error says that the outcome is unknown",
 )
 
 # ---- trust -----------------------------------------------------------------------------------------
 _G = "Trust"
 NODE_CERTIFICATE_LIFETIME_MS: Final = _integer(
-    _G, "life of a node's certificate", 7_776_000_000, "ms", "default", "Swarm's: 90 days"
+    _G, "node certificate lifetime", 7_776_000_000, "ms", "default", "Swarm's: 90 days"
 )
 NODE_CERTIFICATE_MIN_LIFETIME_MS: Final = _integer(
-    _G, "shortest life of a node's certificate", 3_600_000, "ms", "limit", "Swarm's: an hour"
+    _G, "shortest node certificate lifetime", 3_600_000, "ms", "limit", "Swarm's: an hour"
 )
 ROOT_CERTIFICATE_LIFETIME_MS: Final = _integer(
-    _G, "life of the root certificate", 630_720_000_000, "ms", "default", "Swarm's: 20 years"
+    _G, "root certificate lifetime", 630_720_000_000, "ms", "default", "Swarm's: 20 years"
 )
 CERTIFICATE_BACKDATE_MS: Final = _integer(
-    _G, "certificates begin this long ago", 3_600_000, "ms", "default", "Swarm's: for hosts whose clocks lag"
+    _G, "certificate backdating", 3_600_000, "ms", "default", "as in Swarm: tolerates clock skew"
 )
 RENEWAL_EARLIEST: Final = _real(
-    _G, "renewal, earliest, as part of life", 0.5, "ratio", "default", "Swarm's: there is time to try again"
+    _G, "earliest renewal, as a fraction of the lifetime", 0.5, "ratio", "default", "as in Swarm: leaves time to retry"
 )
 RENEWAL_LATEST: Final = _real(
     _G,
-    "renewal, latest, as part of life",
+    "latest renewal, as a fraction of the lifetime",
     0.8,
     "ratio",
     "default",
-    "Swarm's: spread, so that nodes do not come at once",
+    "as in Swarm: spreads out renewals",
 )
 USER_CERTIFICATE_LIFETIME_MS: Final = _integer(
-    _G, "life of a user's certificate", 2_592_000_000, "ms", "default", "30 days: it cannot be called back before"
+    _G, "user certificate lifetime", 2_592_000_000, "ms", "default", "30 days, because it cannot be revoked"
 )
 USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _integer(
-    _G, "longest life of a user's certificate", 31_622_400_000, "ms", "limit", "a year of 366 days"
+    _G, "longest user certificate lifetime", 31_622_400_000, "ms", "limit", "a leap year"
 )
 CONNECTIONS: Final = _integer(_G, "connections to a gRPC port", 8192, "count", "limit", "also holds during a burst")
 ANONYMOUS_CONNECTIONS: Final = _integer(

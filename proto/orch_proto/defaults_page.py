@@ -1,7 +1,7 @@
-"""Writes docs/defaults.md from the table of defaults and limits, or checks that the page is fresh.
+"""Generates docs/defaults.md from the table of defaults and limits.
 
-Usage: ``python proto/orch_proto/defaults_page.py [--check]``; with ``--check`` nothing is written and the exit
-status is 1 when the page differs from the table.
+Usage: ``python proto/orch_proto/defaults_page.py [--check]``. With ``--check``, nothing is written, and the exit status
+is 1 if the page is out of date.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def _shown_bytes(value: float) -> str:
 
 
 def shown_value(entry: Setting) -> str:
-    """The value as a person would write it: ``5 s`` for 5000 ms, ``10 MiB`` for its bytes, a count as it is."""
+    """Formats a value in a readable unit, such as ``5 s`` or ``10 MiB``."""
     value = entry.value
     if isinstance(value, str):
         return f"`{value}`"
@@ -55,7 +55,7 @@ def shown_value(entry: Setting) -> str:
 
 
 def page() -> str:
-    """The whole page, in the order of the table."""
+    """Returns the page as Markdown, in the order of the table."""
     lines = [HEAD]
     for group, entries in groupby(TABLE, key=lambda entry: entry.group):
         lines += [f"## {group}", "", "| what | value | kind | why |", "| --- | --- | --- | --- |"]
@@ -65,13 +65,13 @@ def page() -> str:
 
 
 def main() -> None:
-    """Writes the page, or with --check compares it."""
+    """Writes the page, or verifies it with --check."""
     if sys.argv[1:] not in ([], ["--check"]):
-        sys.exit(f"defaults_page: unknown arguments {sys.argv[1:]}: only --check is known")
+        sys.exit(f"defaults_page: unknown arguments {sys.argv[1:]}: the only option is --check")
     fresh = page()
     if sys.argv[1:] == ["--check"]:
         if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != fresh:
-            sys.exit("defaults_page: docs/defaults.md is not fresh; run python proto/orch_proto/defaults_page.py")
+            sys.exit("defaults_page: docs/defaults.md is out of date; run python proto/orch_proto/defaults_page.py")
         return
     PAGE.write_text(fresh, encoding="utf-8")
 

@@ -1,7 +1,7 @@
-"""Generates the protobuf code beside the .proto files, or checks that it is fresh.
+"""Generates the protobuf code next to the .proto files.
 
-Usage: ``python proto/orch_proto/generate.py [--check]``; with ``--check`` nothing is written and the exit status is 1
-when a generated file differs from what the .proto files say.
+Usage: ``python proto/orch_proto/generate.py [--check]``. With ``--check``, nothing is written, and the exit status is 1
+if a generated file is out of date.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ROOT = PACKAGE.parent
 
 
 def generate(target: Path) -> None:
-    """Compiles every .proto file of the package into ``target``, which gets an ``orch_proto`` folder."""
+    """Compiles all .proto files of the package into ``target/orch_proto``."""
     files = sorted(str(path.relative_to(ROOT)) for path in PACKAGE.glob("*.proto"))
     arguments = [
         "protoc",
@@ -30,7 +30,7 @@ def generate(target: Path) -> None:
         f"--mypy_grpc_out=quiet:{target}",
         *files,
     ]
-    # The plug-ins stand beside the interpreter, whether or not its environment is activated.
+    # The plug-ins are installed next to the interpreter, and the virtual environment may not be activated.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     if protoc.main(arguments) != 0:
         sys.exit("generate: protoc failed, see above")
@@ -41,7 +41,7 @@ def generate(target: Path) -> None:
 
 
 def main() -> None:
-    """Writes the generated files, or with --check compares them."""
+    """Writes the generated files, or verifies them with --check."""
     check = sys.argv[1:] == ["--check"]
     with tempfile.TemporaryDirectory() as folder:
         target = Path(folder)
@@ -51,7 +51,7 @@ def main() -> None:
     if check:
         stale = sorted(name for name in fresh.keys() | present.keys() if fresh.get(name) != present.get(name))
         if stale:
-            sys.exit(f"generate: not fresh: {', '.join(stale)}; run python proto/orch_proto/generate.py")
+            sys.exit(f"generate: out of date: {', '.join(stale)}; run python proto/orch_proto/generate.py")
         return
     for name in present.keys() - fresh.keys():
         (PACKAGE / name).unlink()

@@ -1,13 +1,13 @@
-"""Who may call what: one table, method by method. What is not in it nobody may call.
+"""The access table: which callers may use each RPC method. Methods that are not listed are denied.
 
-    LOCAL      over the unix socket of a manager's host: root, and the group orch
-    MANAGER    a manager's certificate
-    WORKER     a worker's certificate; only ever for its own node (`Call.require_node`)
-    ADMIN      a user's certificate with the role admin; DEPLOY and READ alike
-    LIMITED    the role deploy with a stack prefix; each request must also pass `Policy.check_scope`
-    ANONYMOUS  TLS without a certificate: somebody who wants to join
+    LOCAL      root or the orch group, over a manager's Unix socket
+    MANAGER    a manager certificate
+    WORKER     a worker certificate, valid only for its own node (`Call.require_node`)
+    ADMIN      a user certificate with the admin role; likewise DEPLOY and READ
+    LIMITED    the deploy role with a stack prefix; each request must also pass `Policy.check_scope`
+    ANONYMOUS  TLS without a client certificate, used by joining nodes
 
-A call that a manager forwards is judged by its original caller.
+A forwarded call is authorized as its original caller.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from orch_rpc.callers import Caller, CallerKind, UserRole
 
 
 class Callers(Flag):
-    """Sets of callers; see the module."""
+    """Categories of callers, and common combinations of them."""
 
     NOBODY = 0
     LOCAL = auto()
@@ -54,7 +54,7 @@ _KINDS: Final = {
 
 
 def set_of(caller: Caller) -> Callers:
-    """The set that a caller belongs to."""
+    """Returns the category that a caller belongs to."""
     if caller.stack_prefix and caller.user_role is UserRole.DEPLOY:
         return Callers.LIMITED
     return _KINDS[caller.kind] if caller.user_role is None else _USERS[caller.user_role]
@@ -76,21 +76,21 @@ class Variants:
 
 @dataclass(frozen=True, slots=True)
 class AccessRule:
-    """One row."""
+    """The access rule for one method."""
 
     #: Who may call the method.
     callers: Callers
-    #: Whether it changes something: then every call leaves an audit line.
+    #: Whether the method changes state. If so, every call is audited.
     writes: bool = False
-    #: Names what a request is about, for the audit line; never a secret's data, never a token.
+    #: Describes a request's subject for the audit log. Must not reveal secret data or tokens.
     tell: Callable[[Any], str] = lambda _request: ""
-    #: Who may make this very request, where that depends on what is in it.
+    #: Further restrictions that depend on the content of the request.
     narrow: Variants | None = None
-    #: Whether this very request changes something, where that depends on what is in it.
+    #: Overrides `writes` based on the content of the request.
     is_write: Callable[[Any], bool] | None = None
 
 
-# ---- what a request is about -----------------------------------------------------------------------
+# ---- request kinds and audit subjects ----
 
 _OBJECT_KINDS: Final = {
     **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.DEPLOYERS),
@@ -122,7 +122,7 @@ _NODE_RELAYS: Final = {
     "image_import": Callers.DEPLOYERS,
     "image_load": Callers.DEPLOYERS,
     "image_pull": Callers.DEPLOYERS,
-    "image_push": Callers.UNLIMITED_DEPLOYERS,  # it uses the logins of the cluster or the node
+    "image_push": Callers.UNLIMITED_DEPLOYERS,  # uses the cluster's or the node's credentials
     "image_save": Callers.UNLIMITED_DEPLOYERS,
     "image_prune": Callers.UNLIMITED_DEPLOYERS,
     "registry_check": Callers.DEPLOYERS,
@@ -162,7 +162,7 @@ def _write(callers: Callers, tell: Callable[[Any], str] = lambda _request: "", *
     return AccessRule(callers, writes=True, tell=tell, **options)
 
 
-# ---- the table -------------------------------------------------------------------------------------
+# ---- the table ----
 
 _CONTROL: Final[Mapping[str, AccessRule]] = {
     "ApplyStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.spec.name}"),
@@ -215,7 +215,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     ),
 }
 _CA: Final[Mapping[str, AccessRule]] = {
-    # Managers forward those of others.
+    # Managers forward these calls on behalf of others.
     "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.ANYBODY_KNOWN),
     "IssueNodeCertificate": _write(
         Callers.ANONYMOUS | Callers.NODES, lambda request: "with a token" if request.token else "a renewal"
@@ -232,10 +232,10 @@ _CA: Final[Mapping[str, AccessRule]] = {
 _DISPATCHER: Final[Mapping[str, AccessRule]] = {"Attach": _read(Callers.NODES | Callers.LOCAL)}
 _RELAY: Final[Mapping[str, AccessRule]] = {
     "Open": _read(Callers.NODES | Callers.LOCAL),
-    # The manager looks further: the node must need the image.
+    # The handler also checks that the node needs the image.
     "FetchImage": _read(Callers.NODES | Callers.LOCAL),
     "WantedImages": _read(Callers.NODES | Callers.LOCAL),
-    # The manager looks further: the node must be a manager's, or be building for somebody.
+    # The handler also checks that the node is a manager or is running a build for a client.
     "BuildLogin": _read(Callers.NODES | Callers.LOCAL),
 }
 _RAFT: Final[Mapping[str, AccessRule]] = {
@@ -278,7 +278,7 @@ RULES: Final[Mapping[str, AccessRule]] = {
 
 
 def describe_allowed_callers(callers: Callers) -> str:
-    """A set in words: "admin, deploy"."""
+    """Lists the given callers in words, for error messages."""
     names = {
         Callers.ADMIN: "users with the role admin",
         Callers.DEPLOY: "users with the role deploy" + ("" if Callers.LIMITED in callers else " and no stack prefix"),
@@ -286,6 +286,6 @@ def describe_allowed_callers(callers: Callers) -> str:
         Callers.MANAGER: "managers",
         Callers.WORKER: "workers",
         Callers.LOCAL: "root on a manager's host",
-        Callers.ANONYMOUS: "nodes that join",
+        Callers.ANONYMOUS: "joining nodes",
     }
     return ", ".join(word for each, word in names.items() if each in callers) or "nobody"

@@ -1,7 +1,7 @@
-"""Writes docs/access.md from the table of who may call what, or checks that the page is fresh.
+"""Generates docs/access.md from the access table.
 
-Usage: ``python proto/orch_rpc/access_page.py [--check]``; with ``--check`` nothing is written and the exit status is 1
-when the page differs from the table.
+Usage: ``python proto/orch_rpc/access_page.py [--check]``. With ``--check``, nothing is written, and the exit status is
+1 if the page is out of date.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def _cells(allowed: Callers) -> str:
 
 
 def page() -> str:
-    """The whole page."""
+    """Returns the page as Markdown."""
     lines = [HEAD]
     for service, rules in groupby(RULES.items(), key=lambda item: item[0].split("/")[1]):
         lines += [f"## {service}", "", f"| method | {' | '.join(name for name, _ in _COLUMNS)} | |"]
@@ -63,13 +63,13 @@ def page() -> str:
 
 
 def main() -> None:
-    """Writes the page, or with --check compares it."""
+    """Writes the page, or verifies it with --check."""
     if sys.argv[1:] not in ([], ["--check"]):
-        sys.exit(f"access_page: unknown arguments {sys.argv[1:]}: only --check is known")
+        sys.exit(f"access_page: unknown arguments {sys.argv[1:]}: the only option is --check")
     fresh = page()
     if sys.argv[1:] == ["--check"]:
         if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != fresh:
-            sys.exit("access_page: docs/access.md is not fresh; run python proto/orch_rpc/access_page.py")
+            sys.exit("access_page: docs/access.md is out of date; run python proto/orch_rpc/access_page.py")
         return
     PAGE.write_text(fresh, encoding="utf-8")
 

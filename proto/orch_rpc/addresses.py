@@ -1,4 +1,4 @@
-"""Addresses of managers as people write them: ``HOST`` or ``HOST:PORT``."""
+"""Parses manager addresses of the form ``HOST`` or ``HOST:PORT``."""
 
 from __future__ import annotations
 
@@ -18,54 +18,52 @@ _LAST_PORT: Final = 65_535
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a manager listens, or is reached."""
+    """The network address of a manager."""
 
     #: An IPv4 or IPv6 address without brackets, or a name.
     host: str
-    #: Of the mutually authenticated server.
+    #: The mutual TLS port.
     port: int = defaults.MANAGER_PORT
 
     def __str__(self) -> str:
-        """``HOST:PORT``, as gRPC takes it."""
+        """Returns ``HOST:PORT`` in the form that gRPC accepts."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def for_joining(self) -> Address:
-        """Where those ask that have no certificate yet."""
+        """The address of the join port, which serves nodes that have no certificate yet."""
         return Address(self.host, self.port + defaults.JOIN_PORT_OFFSET)
 
     @property
     def is_unspecified(self) -> bool:
-        """Whether it means every address of the host: good to listen on, useless to tell others."""
+        """Whether this is a wildcard address, which can be listened on but not advertised."""
         try:
             return ipaddress.ip_address(self.host).is_unspecified
         except ValueError:
             return False
 
 
-def parse_address(text: str, what: str = "the address of a manager") -> Address:
-    """The address that a text means.
+def parse_address(text: str, what: str = "the manager address") -> Address:
+    """Parses an address.
 
     Args:
         text: ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``.
-        what: named in errors.
+        what: how error messages refer to the address.
 
     Raises:
-        InvalidArgument: it is no address.
+        InvalidArgument: the text is not a valid address.
     """
     advice = f"write HOST or HOST:PORT, as in 10.0.0.5:{defaults.MANAGER_PORT}"
     if len(text) > _LONGEST or not text.isprintable():
-        raise InvalidArgument(
-            f"cannot use {what}", "it is too long, or has characters that do not belong there", advice
-        )
+        raise InvalidArgument(f"cannot use {what}", "it is too long or contains invalid characters", advice)
     host, port = _split(text)
     if not _is_host(host):
-        raise InvalidArgument(f"cannot use {what} {text!r}", "it names no host", advice)
+        raise InvalidArgument(f"cannot use {what} {text!r}", "the host is missing or invalid", advice)
     if not port:
         return Address(host)
     number = int(port) if is_decimal(port) else 0
     if not 0 < number <= _LAST_PORT - defaults.JOIN_PORT_OFFSET:
-        why = f"{port!r} is no port between 1 and {_LAST_PORT - defaults.JOIN_PORT_OFFSET}"
+        why = f"{port!r} is not a port between 1 and {_LAST_PORT - defaults.JOIN_PORT_OFFSET}"
         raise InvalidArgument(f"cannot use {what} {text!r}", why, advice)
     return Address(host, number)
 
@@ -84,6 +82,6 @@ def _is_host(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        # Digits and dots that are no address are a mistyped address, and no name.
+        # A string of only digits and dots is a mistyped IP address, not a host name.
         return bool(_HOST_NAME.fullmatch(host)) and not re.fullmatch(r"[0-9.]+", host)
     return True

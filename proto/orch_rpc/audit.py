@@ -15,7 +15,7 @@ from orch_rpc.callers import Caller
 from orch_rpc.errors import OrchError, PermissionDenied, PolicyRefusal, Unauthenticated
 
 _log = logs.get("audit")
-#: Join tokens, unlock keys, passwords in mount options, and logins in URLs.
+#: Join tokens, unlock keys, passwords in mount options, and credentials in URLs.
 _CREDENTIALS: Final = re.compile(r"\bORCH[A-Z]{3}-\d-\S+|\bpass(?:word|wd)?2?=\S+|(?<=://)[^/\s]+(?=@)")
 
 

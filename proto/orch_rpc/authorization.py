@@ -1,7 +1,7 @@
-"""The interceptor that asks the table (`access.py`) before any handler runs, and leaves an audit line for every write.
+"""The interceptor that enforces the access table (`access.py`) and audits every write.
 
-A handler learns who calls by `current_call()`: the caller, checked; `require_node` refuses a node that speaks for
-another one; `about` names what a stream turned out to be about, for the audit line.
+Handlers get the authenticated caller from `current_call()`. `Call.require_node` stops a node from acting as another
+node, and `Call.about` sets the subject of the audit record.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavai
 from orch_rpc.identity import REJOIN
 from orch_rpc.servers import with_behaviour
 
-# The stubs make the class generic, the library does not.
+# The class is generic in the type stubs but not at run time.
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:
@@ -35,88 +35,88 @@ else:
 
 @dataclass(slots=True)
 class Call:
-    """A call that is being answered."""
+    """An RPC that is being handled."""
 
-    #: "Control/ApplyStack".
+    #: For example "Control/ApplyStack".
     method: str
-    #: On whose behalf.
+    #: The original caller, even if the call was forwarded.
     caller: Caller
-    #: What it is about, for the audit line.
+    #: The object of the call, for the audit log.
     subject: str = ""
 
     def about(self, subject: str) -> None:
-        """Names what the call is about: "task shop_web.1"."""
+        """Sets the audit subject, such as "task shop_web.1"."""
         self.subject = subject
 
     def require_node(self, node_id: str) -> None:
-        """Refuses a node that speaks for another one.
+        """Checks that the caller is the given node or uses the local socket.
 
         Raises:
-            PermissionDenied: the caller is another node.
+            PermissionDenied: the caller is anyone else.
         """
         self.subject = self.subject or f"node {node_id}"
         caller = self.caller
         if caller.kind is CallerKind.LOCAL or (caller.is_node and caller.id == node_id):
             return
         raise PermissionDenied(
-            f"cannot answer for node {node_id}",
-            f"the certificate is of {caller}, and a node speaks for itself only",
+            f"cannot act as node {node_id}",
+            f"the certificate belongs to {caller}, and a node may only act for itself",
             "give each host its own certificate: join it with a token",
         )
 
 
 _current: ContextVar[Call | None] = ContextVar("orch-call", default=None)
-#: How long a refused stream may take to say what it wanted.
+#: How long to wait for the first request of a denied stream.
 _FIRST_REQUEST_WITHIN_S: Final = 2.0
-#: A server without the interceptor has callers of whom nothing is known: they may do what anonymous ones may.
+#: Callers of a server without the interceptor are treated as anonymous.
 _UNKNOWN: Final = ANONYMOUS
 
 
 def current_call() -> Call:
-    """The call that is being answered. Outside of one, or without the interceptor, its caller is anonymous."""
+    """Returns the current call. Outside a call, or without the interceptor, its caller is anonymous."""
     return _current.get() or Call("", _UNKNOWN)
 
 
 def calling_as(caller: Caller, method: str = "") -> None:
-    """Sets the caller of what follows in this task; for tests of handlers without a server."""
+    """Sets the caller for the current asyncio task, so that tests can run handlers without a server."""
     _current.set(Call(method, caller))
 
 
 def _no_node(_node_id: str) -> bool:
-    """For servers that know no nodes."""
+    """Matches no node. This is the default for servers that do not track nodes."""
     return False
 
 
 def _no_scope(caller: Caller, method: str, _request: Any) -> None:
     """Denies limited users on a server that cannot check their scope."""
-    raise PermissionDenied(f"cannot answer {method}", f"{caller} is limited to stacks", "ask an admin")
+    raise PermissionDenied(f"cannot call {method}", f"{caller} is limited to specific stacks", "ask an admin")
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """What a server knows beyond the table."""
+    """Server-specific checks that supplement the access table."""
 
-    #: Certificates of another cluster are refused, whatever their issuer; empty: any.
+    #: Certificates from other clusters are rejected, regardless of their issuer. Empty accepts any cluster.
     cluster_id: str = ""
-    #: Whether a node was removed from the cluster; its certificate then opens nothing.
+    #: Returns whether a node was removed from the cluster, which revokes its certificate.
     is_removed: Callable[[str], bool] = _no_node
-    #: Whether a node is a worker by now: a manager's certificate that it may still have then opens nothing but
-    #: consensus, which has its own members, and whose followers may not know yet who was promoted.
+    #: Returns whether a node was demoted. Its old manager certificate then works only for Raft calls: Raft checks its
+    #: own membership, and a follower may not know about a promotion yet.
     is_demoted: Callable[[str], bool] = _no_node
-    #: Refuses (PermissionDenied) a request of a user who is limited to some stacks; given the caller, the method
-    #: ("Control/ApplyStack") and the request. Called for reads too, and for every message of a stream.
+    #: Raises PermissionDenied if a request is outside a limited user's stacks. Takes the caller, the method
+    #: ("Control/ApplyStack") and the request. Also called for reads and for every message of a stream.
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
-    #: Where entries go.
+    #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
-    #: The time.
+    #: Returns the current time.
     clock_unix_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
 
 
 class Authorization(_Interceptor):
-    """Admits calls by the table.
+    """An interceptor that authorizes calls against the access table.
 
     Args:
-        policy: what the server knows beyond it.
+        policy: additional checks for this server.
     """
 
     def __init__(self, policy: Policy | None = None) -> None:
@@ -136,7 +136,7 @@ class Authorization(_Interceptor):
         rule = RULES.get(path, AccessRule(Callers.NOBODY))
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-            # What is passed on to the leader stays bytes here; the leader looks into it, and leaves the audit line.
+            # Requests forwarded to the leader are not parsed here. The leader checks and audits them.
             passes_on = handler.request_deserializer is None
             one_request = not handler.request_streaming and not passes_on
             guard = _Guard(
@@ -154,9 +154,9 @@ class Authorization(_Interceptor):
 
 
 async def _hear_out(requests: AsyncIterator[Any]) -> None:
-    """Waits for the first request of a stream that is refused.
+    """Waits for the first request of a denied stream.
 
-    gRPC's client tells "internal error" instead of the refusal when the call ends while it sends.
+    If the call ends while the client is sending, gRPC reports "internal error" instead of the denial.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_FIRST_REQUEST_WITHIN_S):
@@ -166,7 +166,7 @@ async def _hear_out(requests: AsyncIterator[Any]) -> None:
 def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
     if not set_of(caller) & allowed:
         raise PermissionDenied(
-            f"cannot answer {what}", f"{caller} may not do this", f"who may: {describe_allowed_callers(allowed)}"
+            f"cannot call {what}", f"{caller} may not do this", f"allowed callers: {describe_allowed_callers(allowed)}"
         )
 
 
@@ -198,7 +198,7 @@ class _CheckedStream:
 
 
 class _Guard:
-    """One call's handler behind the table."""
+    """A wrapper that authorizes and audits one call."""
 
     def __init__(
         self,
@@ -223,7 +223,7 @@ class _Guard:
         self._denial: OrchError | None = None
 
     async def single(self, request: Any, context: Any) -> Any:
-        """For handlers that are coroutines."""
+        """Runs a handler that is a coroutine."""
         call = await self._admit(request, context)
         try:
             answer = await self._behaviour(*self._arguments(call, request, context))
@@ -234,7 +234,7 @@ class _Guard:
         return answer
 
     async def stream(self, request: Any, context: Any) -> AsyncIterator[Any]:
-        """For handlers that are asynchronous generators."""
+        """Runs a handler that is an asynchronous generator."""
         call = await self._admit(request, context)
         answers = self._behaviour(*self._arguments(call, request, context))
         try:
@@ -277,7 +277,7 @@ class _Guard:
         return stream, stream
 
     async def _admit(self, request: Any, context: Any) -> Call:
-        """Checks the caller and the request, and makes the call known to the handler."""
+        """Authorizes the caller and the request, and sets the current call."""
         subject = self._rule.tell(request) if self._one_request else ""
         caller = ANONYMOUS
         try:
@@ -286,7 +286,7 @@ class _Guard:
             self._check_caller(caller)
             self._check_method(caller, request)
         except OrchError as error:
-            self._writes = True  # what was refused is told even when it would only have read
+            self._writes = True  # denied reads are audited too
             self._audit(Call(self._method, caller, subject), error)
             if self._many_requests:
                 await _hear_out(request)
@@ -298,32 +298,32 @@ class _Guard:
         return call
 
     def _check_caller(self, caller: Caller) -> None:
-        """Whether the caller is who may speak at all."""
+        """Rejects foreign, expired and revoked certificates, and those of demoted managers."""
         policy = self._policy
-        what = f"cannot answer {caller}"
+        what = f"cannot accept calls from {caller}"
         if caller.cluster_id and policy.cluster_id and caller.cluster_id != policy.cluster_id:
             raise Unauthenticated(
                 what,
-                f"its certificate is of cluster {caller.cluster_id}, this is cluster {policy.cluster_id}",
+                f"its certificate belongs to cluster {caller.cluster_id}, but this is cluster {policy.cluster_id}",
                 "use the context of this cluster, or join it with a token",
             )
         if caller.not_after_unix_ms and caller.not_after_unix_ms < policy.clock_unix_ms():
             raise Unauthenticated(
                 what,
                 "its certificate has expired",
-                REJOIN if caller.is_node else "have an admin issue another: orch cluster user add",
+                REJOIN if caller.is_node else "ask an admin for a new one: orch cluster user add",
             )
         for node_id in filter(None, (caller.id if caller.is_node else "", caller.forwarded_by)):
             if policy.is_removed(node_id):
-                advice = "to take it back, on that host: orch cluster leave, then join with a token"
+                advice = "to add it again, run orch cluster leave on that host, then join with a token"
                 raise Unauthenticated(what, f"node {node_id} was removed from the cluster", advice)
         manager_id = caller.forwarded_by or (caller.id if caller.kind is CallerKind.MANAGER else "")
         if manager_id and not self._method.startswith("Raft/") and policy.is_demoted(manager_id):
-            # Nothing was done: who asked through it asks another one.
-            raise Unavailable(what, f"node {manager_id} is no manager any more", "ask another manager")
+            # Nothing has changed, so the client can safely retry with another manager.
+            raise Unavailable(what, f"node {manager_id} is no longer a manager", "try another manager")
 
     def _check_method(self, caller: Caller, request: Any) -> None:
-        """Whether the caller may call this, and may ask just this."""
+        """Checks that the caller may call this method with this request."""
         _require_member(caller, self._rule.callers, self._method)
         if self._one_request:
             self._check_request(caller, request)

@@ -1,4 +1,4 @@
-"""A backup of a cluster as a file: a mark, then the parts that a manager sent, each after its length in four bytes."""
+"""The backup file format: a magic string, then the parts that a manager sent, each with a four-byte length prefix."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ MARK: Final = b"orch backup 1\n"
 FORMAT: Final = 1
 _LENGTH: Final = struct.Struct(">I")
 _LONGEST_PART: Final = 2 * 1024 * 1024
-_ADVICE: Final = "name a whole file that orch cluster backup made"
+_ADVICE: Final = "use a complete file created by orch cluster backup"
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A whole backup, checked."""
+    """A complete, verified backup."""
 
-    #: What it says of itself.
+    #: The backup's metadata.
     header: control.BackupHeader
     #: A snapshot of the store.
     data: bytes
 
 
 def write_part(stream: BinaryIO, part: control.BackupPart) -> None:
-    """Appends a part; the mark comes before the first."""
+    """Appends a part, preceded by the magic string if it is the first."""
     if stream.tell() == 0:
         stream.write(MARK)
     data = part.SerializeToString()
@@ -39,13 +39,13 @@ def write_part(stream: BinaryIO, part: control.BackupPart) -> None:
 
 
 def read_backup(stream: BinaryIO) -> Backup:
-    """Reads a backup and checks that it is whole.
+    """Reads and verifies a backup.
 
     Raises:
-        InvalidArgument: it is none, of another format, cut or damaged.
+        InvalidArgument: the file is not a backup, has an unsupported format, or is truncated or damaged.
     """
     if stream.read(len(MARK)) != MARK:
-        raise _unusable("it is no backup of an orch cluster")
+        raise _unusable("it is not a backup of an orch cluster")
     header: control.BackupHeader | None = None
     pieces: list[bytes] = []
     size = 0
@@ -67,22 +67,22 @@ def read_backup(stream: BinaryIO) -> Backup:
             raise _unusable("its parts are not in order")
     data = b"".join(pieces)
     if part.trailer.size_bytes != len(data) or part.trailer.digest != hashlib.sha256(data).digest():
-        raise _unusable("its content is not what was backed up (the digest differs)")
+        raise _unusable("its content does not match its digest")
     if stream.read(1):
-        raise _unusable("something follows its end")
+        raise _unusable("it has trailing data")
     return Backup(header, data)
 
 
 def _next_part(stream: BinaryIO) -> control.BackupPart:
     prefix = stream.read(_LENGTH.size)
     if len(prefix) != _LENGTH.size:
-        raise _unusable("it is cut short")
+        raise _unusable("it is truncated")
     (length,) = _LENGTH.unpack(prefix)
     if length > _LONGEST_PART:
         raise _unusable("it is damaged")
     data = stream.read(length)
     if len(data) != length:
-        raise _unusable("it is cut short")
+        raise _unusable("it is truncated")
     try:
         return control.BackupPart.FromString(data)
     except DecodeError as error:

@@ -1,4 +1,4 @@
-"""The trust of a new cluster: its root, its tokens, and the certificate of the node that founds it."""
+"""Creates the root CA, the join tokens and the first manager's certificate for a new cluster."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from orch_rpc.tokens import JoinToken, new_secret
 
 @dataclass(frozen=True, slots=True)
 class ClusterTrust:
-    """What `bootstrap_trust` makes."""
+    """The credentials of a new cluster."""
 
-    #: Goes into the Cluster object; it holds the root's key.
+    #: Stored in the Cluster object. Includes the root CA's private key.
     root_ca: RootCa
-    #: Goes into the founder's Node object.
+    #: Stored in the first manager's Node object.
     node_certificate: NodeCertificate
-    #: Goes onto the founder's disk.
+    #: Stored on the first manager's disk.
     identity: Identity
 
     def __repr__(self) -> str:
@@ -28,23 +28,23 @@ class ClusterTrust:
 
     @property
     def worker_token(self) -> str:
-        """The token that admits workers."""
+        """The join token for workers."""
         return JoinToken(self.root_ca.certificate_digest, self.root_ca.join_tokens.worker).to_text()
 
     @property
     def manager_token(self) -> str:
-        """The token that admits managers."""
+        """The join token for managers."""
         return JoinToken(self.root_ca.certificate_digest, self.root_ca.join_tokens.manager).to_text()
 
 
 def bootstrap_trust(cluster_id: str, node_id: str, *, now_unix_ms: int, lifetime_ms: int = 0) -> ClusterTrust:
-    """Makes a cluster's root and tokens, and the founder's identity.
+    """Creates a cluster's root CA and join tokens, and the first manager's identity.
 
     Args:
-        cluster_id: of the new cluster.
-        node_id: of its first manager.
-        now_unix_ms: the time.
-        lifetime_ms: of the founder's certificate; 0: the default.
+        cluster_id: the ID of the new cluster.
+        node_id: the ID of its first manager.
+        now_unix_ms: the current time.
+        lifetime_ms: the lifetime of the manager's certificate, or 0 for the default.
     """
     authority = new_authority(cluster_id, now_unix_ms=now_unix_ms)
     key = new_key()

@@ -24,7 +24,7 @@ from orch_rpc.connection_limits import Peer, parse_peer
 from orch_rpc.errors import InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
 from orch_rpc.rate_limit import RateLimit
 
-# The stubs make the class generic, the library does not.
+# The class is generic in the type stubs but not at run time.
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:
@@ -62,7 +62,7 @@ class _Call:
 
     @property
     def what(self) -> str:
-        return f"cannot answer {self.method}"
+        return f"cannot call {self.method}"
 
     @property
     def owner(self) -> str:
@@ -80,7 +80,7 @@ class CallLimits(_Interceptor):
     """The first interceptor of a manager's servers.
 
     Args:
-        authenticated: is told the connection and the holder of each call with a certificate.
+        authenticated: called with the connection and the certificate holder for each authenticated call.
     """
 
     def __init__(self, authenticated: Callable[[Peer, str], None]) -> None:
@@ -135,7 +135,7 @@ class CallLimits(_Interceptor):
         call.is_denied = call.path not in RULES or not set_of(call.caller) & RULES[call.path].callers
         usage = self._usage.get(owner) or self._usage.setdefault(owner, _Usage())
         if usage.calls >= defaults.CALLS_PER_CERTIFICATE:
-            self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "end some of them"))
+            self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "close some of them"))
         usage.calls += 1
         try:
             data = b"" if streams else await self._receive(call, usage, context)
@@ -161,7 +161,7 @@ class CallLimits(_Interceptor):
             return b""  # Also keeps a follower from forwarding it to the leader.
         limit = defaults.MESSAGE_BYTES if call.is_relay else defaults.SMALL_REQUEST_BYTES  # Relay has image lists.
         if call.caller.is_node and len(data) > limit:
-            self._refuse(call, InvalidArgument(call.what, f"a worker's request has at most {limit} bytes"))
+            self._refuse(call, InvalidArgument(call.what, f"a worker's request is limited to {limit} bytes"))
         return data
 
     async def _check_rate(self, call: _Call) -> None:

@@ -1,4 +1,4 @@
-"""Who calls: read from the connection (certificate, or the host's unix socket), or named by a manager that forwards."""
+"""Identifies the caller from its certificate, the Unix socket, or the metadata of a forwarded call."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from urllib.parse import unquote
 from orch_rpc.certificates import CertificateRole, facts
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
 
-#: Metadata in which a manager that forwards a call names the original caller.
+#: The metadata key under which a forwarding manager names the original caller.
 FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
-#: Metadata in which a caller on the unix socket names the user whose lower rights apply to the call.
+#: The metadata key with which a local caller drops to the privileges of a given user.
 ACT_AS_KEY: Final = "orch-act-as-bin"
 #: A valid prefix of stack names, in a certificate or a quota.
 STACK_PREFIX: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.ASCII)
 _MAX_FORWARDED_BYTES: Final = 1024
-_KNOWN_CERTIFICATES: Final = 1024  # parsed once, not for every call
+_KNOWN_CERTIFICATES: Final = 1024  # cached to avoid parsing on every call
 _TLS_VERSION: Final = b"TLSv1.3"
 
 
 class CallerKind(StrEnum):
-    """What kinds of callers there are."""
+    """The kind of a caller."""
 
-    #: Over the unix socket of the manager's host: root and the group orch.
+    #: Root or the orch group, over the manager's Unix socket.
     LOCAL = "local"
     MANAGER = "manager"
     WORKER = "worker"
     USER = "user"
-    #: Over TLS without a certificate: somebody who wants to join.
+    #: TLS without a client certificate, used by joining nodes.
     ANONYMOUS = "anonymous"
 
 
 class UserRole(StrEnum):
-    """What a person may do: read < deploy < admin."""
+    """A user's level of access: read < deploy < admin."""
 
     READ = "read"
     DEPLOY = "deploy"
@@ -54,21 +54,20 @@ _NODE_KINDS: Final = {CertificateRole.MANAGER: CallerKind.MANAGER, CertificateRo
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The one on whose behalf a call is answered."""
+    """The identity on whose behalf a call is handled."""
 
-    #: See there.
     kind: CallerKind
-    #: Node id, or name of a user; empty for local and anonymous callers.
+    #: The node ID or user name. Empty for local and anonymous callers.
     id: str = ""
-    #: Of which cluster; empty for local and anonymous callers.
+    #: Empty for local and anonymous callers.
     cluster_id: str = ""
-    #: Of a user.
+    #: Set only for users.
     user_role: UserRole | None = None
-    #: Of a user whose role is limited to stacks whose names begin so; empty: not limited.
+    #: Limits a user to the stacks with this prefix. Empty means no limit.
     stack_prefix: str = ""
-    #: When the certificate ends; 0 without one.
+    #: When the certificate expires, or 0 without a certificate.
     not_after_unix_ms: int = 0
-    #: Id of the manager that passed the call on; empty when it came directly.
+    #: The ID of the manager that forwarded the call. Empty for a direct call.
     forwarded_by: str = ""
     #: Where the original caller connected from: "10.0.0.7:41234", or "unix" for the local socket.
     address: str = field(default="", compare=False)
@@ -81,11 +80,11 @@ class Caller:
 
     @property
     def is_node(self) -> bool:
-        """True for managers and workers."""
+        """Whether the caller is a manager or a worker."""
         return self.kind in (CallerKind.MANAGER, CallerKind.WORKER)
 
     def to_metadata(self) -> tuple[tuple[str, bytes], ...]:
-        """What a manager adds to a call that it forwards for this caller."""
+        """Returns the metadata that a manager adds when it forwards a call for this caller."""
         values = {
             "kind": self.kind,
             "id": self.id,
@@ -103,23 +102,23 @@ ANONYMOUS: Final = Caller(CallerKind.ANONYMOUS)
 
 
 def act_as(name: str, role: UserRole, stack_prefix: str = "") -> tuple[tuple[str, bytes], ...]:
-    """Returns the metadata with which a call over the unix socket is authorized, forwarded and audited as a user's.
+    """Returns metadata that makes a call over the Unix socket count as a user's, for authorization and auditing.
 
     Args:
-        name: of the user.
-        role: of the user.
-        stack_prefix: limits the roles deploy and read to some stacks.
+        name: the user's name.
+        role: the user's role.
+        stack_prefix: limits the deploy and read roles to the stacks with this prefix.
     """
     user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix)
     return ((ACT_AS_KEY, dict(user.to_metadata())[FORWARDED_CALLER_KEY]),)
 
 
 def caller_of(context: Any) -> Caller:
-    """The caller of a gRPC call, from a `grpc.aio.ServicerContext`; the original one of a call that was forwarded.
+    """Returns the original caller of a call, given its `grpc.aio.ServicerContext`.
 
     Raises:
-        Unauthenticated: the connection shows nobody whom orch knows.
-        PermissionDenied: somebody who is not a manager forwards a call, or `act_as` is misused.
+        Unauthenticated: the connection has no valid identity.
+        PermissionDenied: the call was forwarded by a peer that is not a manager, or `act_as` is misused.
     """
     peer = peer_of(context)
     metadata = context.invocation_metadata() or ()
@@ -129,14 +128,14 @@ def caller_of(context: Any) -> Caller:
     if not forwarded:
         return peer
     if peer.kind is not CallerKind.MANAGER:
-        raise PermissionDenied("cannot answer", f"only managers speak for others, and {peer} is none")
+        raise PermissionDenied("cannot accept the call", f"only managers may forward calls, and {peer} is not one")
     return _named(forwarded, peer)
 
 
 def _lowered(values: list[bytes], peer: Caller) -> Caller:
     what = "cannot act as another user"
     if peer.kind is not CallerKind.LOCAL:
-        raise PermissionDenied(what, f"{peer} does not call over the manager's unix socket")
+        raise PermissionDenied(what, f"{peer} is not connected to the manager's Unix socket")
     user = _named(values, peer)
     if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
         raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
@@ -154,29 +153,29 @@ def peer_of(context: Any) -> Caller:
 
 
 def _identity_of(context: Any) -> Caller:
-    what = "cannot answer"
+    what = "cannot accept the call"
     if context.peer().startswith("unix:"):
         return LOCAL
     connection = context.auth_context()
     if connection.get("transport_security_type") != [b"ssl"]:
-        raise Unauthenticated(what, "the connection is not encrypted", "use an address of a manager's TLS port")
+        raise Unauthenticated(what, "the connection is not encrypted", "connect to a manager's TLS port")
     if connection.get("ssl_tls_version") != [_TLS_VERSION]:
-        raise Unauthenticated(what, "the connection does not use TLS 1.3", "use a client that can")
+        raise Unauthenticated(what, "the connection does not use TLS 1.3", "use a client that supports it")
     shown = connection.get("x509_pem_cert")
     return certificate_caller(bytes(shown[0])) if shown else ANONYMOUS
 
 
 @lru_cache(maxsize=_KNOWN_CERTIFICATES)
 def certificate_caller(certificate_pem: bytes) -> Caller:
-    """Whom a certificate, which the handshake has verified, is for.
+    """Returns the holder of a certificate that the handshake has already verified.
 
     Raises:
-        Unauthenticated: it is no node's and no user's.
+        Unauthenticated: the certificate belongs to neither a node nor a user.
     """
     try:
         found = facts(certificate_pem)
     except OrchError as error:
-        raise Unauthenticated("cannot answer", f"of the caller's certificate: {error.why}") from error
+        raise Unauthenticated("cannot accept the call", f"the caller's certificate is invalid: {error.why}") from error
     subject = found.subject
     return Caller(
         kind=_NODE_KINDS.get(subject.role, CallerKind.USER),
@@ -189,8 +188,8 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
 
 
 def _named(values: list[bytes], manager: Caller) -> Caller:
-    """The caller that a manager names."""
-    refused = PermissionDenied("cannot answer", f"{manager} forwards a call and does not say properly for whom")
+    """Parses the caller from the metadata of a forwarded call."""
+    refused = PermissionDenied("cannot accept the call", f"{manager} forwarded a call with invalid caller metadata")
     if len(values) != 1 or len(values[0]) > _MAX_FORWARDED_BYTES:
         raise refused
     try:

@@ -1,7 +1,7 @@
-"""Certificates: keys, requests, roots, and what a certificate says of its holder. Pure functions over PEM text.
+"""Creates and reads keys, signing requests and certificates, all in PEM format.
 
-One kind of key (EC P-256) and one hash (SHA-256), so that there is nothing to negotiate. A certificate's subject tells
-everything: CN the node's id or the user's name, OU the role, O the cluster's id. (SwarmKit: ca/certificates.go)
+orch uses only EC P-256 keys and SHA-256, so there is nothing to negotiate. The subject identifies the holder: CN is the
+node ID or user name, OU the role and O the cluster ID (SwarmKit: ca/certificates.go).
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
 
-#: Clients ask for a manager under this name, whatever its address: only a manager's certificate carries it.
+#: The server name that clients verify, regardless of the address. Only manager certificates contain it.
 MANAGER_SERVER_NAME: Final = "manager.orch"
 _NODE_DOMAIN: Final = "orch"
 _STACK_PREFIX_URI: Final = "orch://stack-prefix/"
-_MAX_PEM_BYTES: Final = 64 * 1024  # a bundle of dozens of certificates; more comes from nobody honest
+_MAX_PEM_BYTES: Final = 64 * 1024  # enough for a bundle of dozens of certificates
 _CURVE: Final = ec.SECP256R1
 #: What the library raises for malformed certificates and requests.
 _MALFORMED: Final = (
@@ -40,7 +40,7 @@ _MALFORMED: Final = (
 
 
 class CertificateRole(StrEnum):
-    """What a certificate lets its holder be: the subject's OU."""
+    """The role that a certificate grants, stored in the subject's OU."""
 
     MANAGER = "orch-manager"
     WORKER = "orch-worker"
@@ -50,35 +50,32 @@ class CertificateRole(StrEnum):
 
     @property
     def is_node(self) -> bool:
-        """True for managers and workers, False for people."""
+        """Whether this is a node role rather than a user role."""
         return self in (CertificateRole.MANAGER, CertificateRole.WORKER)
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Whom a certificate is for."""
+    """The holder of a certificate."""
 
-    #: Node id, or name of a user.
+    #: The node ID or user name.
     name: str
-    #: What it may be.
     role: CertificateRole
-    #: Of which cluster.
     cluster_id: str
-    #: Of a user with the role deploy: only stacks whose names begin so; empty: all.
+    #: Limits a user to the stacks with this prefix. Empty means no limit.
     stack_prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """What a certificate says."""
+    """The fields of a certificate that orch uses."""
 
-    #: Whom it is for.
     subject: Subject
-    #: Begin of its life.
+    #: The start of the validity period.
     not_before_unix_ms: int
-    #: End of its life.
+    #: The end of the validity period.
     not_after_unix_ms: int
-    #: Key identifier of the key that signed it (RFC 5280, 4.2.1.1), as hexadecimal digits.
+    #: The identifier of the signing key (RFC 5280, 4.2.1.1), in hexadecimal.
     issuer_key_id: str
 
 
@@ -86,7 +83,7 @@ class CertificateInfo:
 
 
 def new_key() -> bytes:
-    """A fresh private key, as PEM (PKCS #8, not encrypted)."""
+    """Generates a private key as unencrypted PKCS #8 PEM."""
     return ec.generate_private_key(_CURVE()).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -96,36 +93,38 @@ def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
     except (ValueError, TypeError) as error:
-        raise InvalidArgument("cannot read a private key", "it is no unencrypted key in PEM format") from error
+        raise InvalidArgument("cannot read a private key", "it is not an unencrypted key in PEM format") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, _CURVE):
-        raise InvalidArgument("cannot use a private key", "it is no EC key on the curve P-256", "let orch make the key")
+        raise InvalidArgument("cannot use a private key", "it is not an EC P-256 key", "let orch generate the key")
     return key
 
 
 def new_request(key_pem: bytes, name: str = "") -> bytes:
-    """A certificate signing request, as PEM. What it asks for is decided by the issuer; it only proves the key.
+    """Creates a certificate signing request. It only proves possession of the key; the issuer chooses the subject.
 
     Raises:
-        InvalidArgument: the key is none of orch's.
+        InvalidArgument: the key is invalid or unsupported.
     """
     request = x509.CertificateSigningRequestBuilder().subject_name(_name((NameOID.COMMON_NAME, name or "new node")))
     return request.sign(_load_key(key_pem), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def check_key_matches(certificate_pem: bytes, key_pem: bytes) -> None:
-    """Checks that a certificate is for a key.
+    """Checks that a certificate matches a private key.
 
     Raises:
-        InvalidArgument: it is for another.
+        InvalidArgument: they do not match.
     """
     if _public_bytes(parse(certificate_pem).public_key()) != _public_bytes(_load_key(key_pem).public_key()):
         raise InvalidArgument(
-            "cannot use the certificate", "its key is another one", "restore both files, or join again with a token"
+            "cannot use the certificate",
+            "it does not match the private key",
+            "restore both files, or join again with a token",
         )
 
 
 def request_matches_certificate(request_pem: bytes, certificate_pem: bytes) -> bool:
-    """True when the request was signed with the certificate's own key: its holder asks for the next one."""
+    """Returns whether a request was signed with the certificate's key, and so comes from its holder."""
     return _public_bytes(_load_request(request_pem).public_key()) == _public_bytes(parse(certificate_pem).public_key())
 
 
@@ -142,10 +141,10 @@ def _load_request(request_pem: bytes) -> x509.CertificateSigningRequest:
         request = x509.load_pem_x509_csr(request_pem)
         signed = request.is_signature_valid
     except _MALFORMED as error:
-        raise InvalidArgument(what, "the request is no certificate signing request in PEM format") from error
+        raise InvalidArgument(what, "the request is not a certificate signing request in PEM format") from error
     key = request.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, _CURVE):
-        raise InvalidArgument(what, "the request's key is no EC key on the curve P-256", "let orch make the key")
+        raise InvalidArgument(what, "the request's key is not an EC P-256 key", "let orch generate the key")
     if not signed:
         raise InvalidArgument(what, "the request is not signed by its own key")
     return request
@@ -156,14 +155,14 @@ def _load_request(request_pem: bytes) -> x509.CertificateSigningRequest:
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """A root that can sign: the certificate, its key, and under a rotation what links it to the root before it."""
+    """A root CA with its signing key."""
 
-    #: self-signed.
+    #: The self-signed root certificate.
     certificate_pem: bytes
-    #: Its key.
+    #: The private key.
     key_pem: bytes
-    #: The same key certified by the root before it; goes along with what is issued, so that those who know only that
-    #: one trust it too.
+    #: During root CA rotation, this root signed by the previous one. It is appended to issued certificates, so that
+    #: peers that trust only the previous root accept them.
     cross_signed_pem: bytes = b""
 
     def __repr__(self) -> str:
@@ -175,19 +174,19 @@ class Authority:
         return _key_id(_load_key(self.key_pem).public_key())
 
     def issue(self, request_pem: bytes, subject: Subject, *, lifetime_ms: int, now_unix_ms: int) -> bytes:
-        """Signs a certificate for the key of a request; what the request says besides is ignored.
+        """Issues a certificate for the key in a signing request. The rest of the request is ignored.
 
         Args:
             request_pem: the signing request.
-            subject: whom it is for.
-            lifetime_ms: from now; it never outlives the root. It begins an hour ago, for hosts whose clocks lag.
-            now_unix_ms: the time.
+            subject: the holder.
+            lifetime_ms: the time until expiry, capped at the root's expiry.
+            now_unix_ms: the current time. The certificate is backdated by an hour to tolerate clock skew.
 
         Returns:
-            The certificate as PEM, followed by the cross-signed one if there is one.
+            The certificate, followed by the cross-signed root if there is one.
 
         Raises:
-            InvalidArgument: the request is not valid, or the subject cannot be written into a certificate.
+            InvalidArgument: the request is invalid, or the subject does not fit into a certificate.
         """
         request = _load_request(request_pem)
         root = parse(self.certificate_pem)
@@ -215,7 +214,7 @@ class Authority:
         return _to_pem(builder.sign(key, hashes.SHA256())) + self.cross_signed_pem
 
     def cross_sign(self, other: Authority) -> bytes:
-        """The other root's key, certified by this one, until the earlier of both ends."""
+        """Signs another root with this one. The result is valid until either root expires."""
         theirs = parse(other.certificate_pem)
         ours = parse(self.certificate_pem)
         builder = _authority_builder(
@@ -235,7 +234,7 @@ class Authority:
 def new_authority(
     cluster_id: str, *, now_unix_ms: int, lifetime_ms: int = defaults.ROOT_CERTIFICATE_LIFETIME_MS
 ) -> Authority:
-    """A fresh root for a cluster. Its name carries its key's identifier, so that two roots of a cluster differ."""
+    """Creates a root CA. Its name includes the key ID to distinguish it from the cluster's other roots."""
     key_pem = new_key()
     key = _load_key(key_pem)
     name = _name(
@@ -321,19 +320,19 @@ def _alternative_names(subject: Subject) -> list[x509.GeneralName]:
 
 
 def parse(certificate_pem: bytes) -> x509.Certificate:
-    """The first certificate of a PEM text.
+    """Parses the first certificate in PEM data.
 
     Raises:
-        InvalidArgument: there is none, or its key is none that orch uses.
+        InvalidArgument: there is no certificate, or a key type is unsupported.
     """
     return parse_all(certificate_pem)[0]
 
 
 def parse_all(bundle_pem: bytes) -> list[x509.Certificate]:
-    """Every certificate of a PEM text; at least one.
+    """Parses all certificates in PEM data.
 
     Raises:
-        InvalidArgument: there is none, or the key of one is none that orch uses.
+        InvalidArgument: there is no certificate, or a key type is unsupported.
     """
     what = "cannot read a certificate"
     if len(bundle_pem) > _MAX_PEM_BYTES:
@@ -342,17 +341,17 @@ def parse_all(bundle_pem: bytes) -> list[x509.Certificate]:
         found = x509.load_pem_x509_certificates(bundle_pem)
         keys = [certificate.public_key() for certificate in found]
     except _MALFORMED as error:
-        raise InvalidArgument(what, "the text holds none in PEM format") from error
+        raise InvalidArgument(what, "the text contains no certificate in PEM format") from error
     if not all(isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _CURVE) for key in keys):
-        raise InvalidArgument(what, "its key is no EC key on the curve P-256")
+        raise InvalidArgument(what, "its key is not an EC P-256 key")
     return found
 
 
 def facts(certificate_pem: bytes) -> CertificateInfo:
-    """What a certificate (the first of a chain) says of its holder.
+    """Returns the holder, validity period and issuer of the first certificate in a chain.
 
     Raises:
-        InvalidArgument: it is no certificate of orch.
+        InvalidArgument: it is not an orch certificate.
     """
     certificate = parse(certificate_pem)
     what = "cannot use a certificate"
@@ -365,7 +364,7 @@ def facts(certificate_pem: bytes) -> CertificateInfo:
         )
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
     except (*_MALFORMED, x509.ExtensionNotFound) as error:
-        raise InvalidArgument(what, "it is none that an orch cluster issues") from error
+        raise InvalidArgument(what, "it was not issued by an orch cluster") from error
     return CertificateInfo(
         subject=subject,
         not_before_unix_ms=_unix_ms(certificate.not_valid_before_utc),
@@ -397,7 +396,7 @@ def _stack_prefix(certificate: x509.Certificate) -> str:
 
 
 def digest(certificate_pem: bytes) -> str:
-    """SHA-256 of the first certificate's DER form, as hexadecimal digits: what a join token binds."""
+    """Returns the hexadecimal SHA-256 fingerprint of the first certificate, as pinned by join tokens."""
     return parse(certificate_pem).fingerprint(hashes.SHA256()).hex()
 
 
@@ -407,7 +406,7 @@ def digests(bundle_pem: bytes) -> set[str]:
 
 
 def bundle_digest(bundle_pem: bytes) -> str:
-    """One digest of a set of roots, whatever their order and the text around them."""
+    """Returns a digest of a set of roots that is independent of their order and formatting."""
     together = hashes.Hash(hashes.SHA256())
     for fingerprint in sorted(each.fingerprint(hashes.SHA256()) for each in parse_all(bundle_pem)):
         together.update(fingerprint)
@@ -415,12 +414,12 @@ def bundle_digest(bundle_pem: bytes) -> str:
 
 
 def first(bundle_pem: bytes) -> bytes:
-    """The first certificate of a PEM text, alone."""
+    """Returns only the first certificate of a bundle."""
     return _to_pem(parse(bundle_pem))
 
 
 def join_bundle(roots_pem: Iterable[bytes]) -> bytes:
-    """Certificates as one PEM text, each once."""
+    """Concatenates certificates into one bundle without duplicates."""
     seen: dict[bytes, bytes] = {}
     for text in roots_pem:
         for certificate in parse_all(text):
@@ -429,7 +428,7 @@ def join_bundle(roots_pem: Iterable[bytes]) -> bytes:
 
 
 def is_issued_by(certificate_pem: bytes, roots_pem: Sequence[bytes]) -> bool:
-    """True when one of the roots signed the certificate itself, whether or not either has expired."""
+    """Returns whether one of the roots directly signed the certificate. Expiry is ignored."""
     certificate = parse(certificate_pem)
     for text in roots_pem:
         for root in parse_all(text):

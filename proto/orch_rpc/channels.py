@@ -1,4 +1,4 @@
-"""Client channels to unix sockets, where the socket's mode decides who may connect; `tls.py` has those to managers."""
+"""Channel options, and channels to Unix sockets, which file permissions protect. See `tls.py` for TLS channels."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import grpc.aio
 
 from orch_proto import defaults
 
-#: Options that both ends share. Keepalive notices a peer that froze; a unix socket notices one that died by itself.
+#: Options for both clients and servers. Keepalive detects a frozen peer, whose socket stays open.
 COMMON_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.keepalive_time_ms", defaults.RPC_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", defaults.NODE_CALL_TIMEOUT_MS),
 )
-#: Options of every client.
+#: Options for all clients.
 CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     *COMMON_OPTIONS,
     ("grpc.max_receive_message_length", defaults.RESPONSE_BYTES),
@@ -30,5 +30,5 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
 
 
 def unix_channel(path: Path | str) -> grpc.aio.Channel:
-    """A channel to the server at a unix socket. Connects on first use; close it when done."""
+    """Returns a channel to a Unix socket. It connects on first use, and the caller must close it."""
     return grpc.aio.insecure_channel(f"unix:{Path(path).absolute()}", options=list(CLIENT_OPTIONS))

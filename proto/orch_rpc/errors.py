@@ -1,20 +1,20 @@
-"""The errors that cross process boundaries, each mapped once to a gRPC status and back.
+"""Errors that cross process boundaries, and their mapping to and from gRPC status codes.
 
-OrchError                  base: what failed, why, what to do next
-├── InvalidArgument        INVALID_ARGUMENT     the request is wrong whatever the state; raised before anything changed
-├── NotFound               NOT_FOUND            the object named is not there
+OrchError                  base class: what failed, why, and what to do next
+├── InvalidArgument        INVALID_ARGUMENT     the request is invalid in any state; nothing was changed
+├── NotFound               NOT_FOUND            the object does not exist
 ├── AlreadyExists          ALREADY_EXISTS       the name is taken
 ├── PermissionDenied       PERMISSION_DENIED    the caller may not do this
-├── Unauthenticated        UNAUTHENTICATED      the caller is not known
+├── Unauthenticated        UNAUTHENTICATED      the caller has no valid identity
 ├── FailedPrecondition     FAILED_PRECONDITION  the state of the cluster forbids it; nothing was changed
 │   └── PolicyRefusal                           a node policy or a quota forbids it; audited as a denial
-├── OutOfDate              ABORTED              the object changed since it was read: read it again, then repeat
+├── OutOfDate              ABORTED              the object has changed: read it again, then retry
 ├── ResourceExhausted      RESOURCE_EXHAUSTED   a limit was reached
-├── OutcomeUnknown         DEADLINE_EXCEEDED    the write may or may not have happened: read before repeating it
-├── Unavailable            UNAVAILABLE          nobody answers, or the one who does is not ready; safe to repeat
-├── Unimplemented          UNIMPLEMENTED        known, and not there yet
-├── Cancelled              CANCELLED            the caller went away
-└── Internal               INTERNAL, others     a defect of orch
+├── OutcomeUnknown         DEADLINE_EXCEEDED    the write may have happened: check before retrying
+├── Unavailable            UNAVAILABLE          the server is unreachable or not ready; safe to retry
+├── Unimplemented          UNIMPLEMENTED        this version does not support the request
+├── Cancelled              CANCELLED            the caller cancelled or disconnected
+└── Internal               INTERNAL, others     a bug in orch
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from orch_rpc.tls_failures import explain_connection
 
 
 class OrchError(Exception):
-    """Base of what is told to people across processes.
+    """The base class of user-facing errors that cross process boundaries.
 
     Args:
-        what: what failed: "cannot deploy stack shop".
-        why: the reason: "port 80/tcp is published by service blog_web".
-        advice: what to do next; may be empty where nothing can be done.
+        what: what failed, such as "cannot deploy stack shop".
+        why: the reason, such as "port 80/tcp is published by service blog_web".
+        advice: what to do next, if anything can be done.
     """
 
     code: ClassVar[grpc.StatusCode] = grpc.StatusCode.INTERNAL
@@ -47,7 +47,7 @@ class OrchError(Exception):
         super().__init__(f"{sentence}; {advice}" if advice else sentence)
 
     def to_details(self) -> str:
-        """The three parts as one text, a line each: what a gRPC status carries."""
+        """Encodes the three parts, one per line, as the details of a gRPC status."""
         return "\n".join(" ".join(part.split("\n")) for part in (self.what, self.why, self.advice)).rstrip("\n")
 
 
@@ -58,7 +58,7 @@ class InvalidArgument(OrchError):
 
 
 class NotFound(OrchError):
-    """Raised when a reference names nothing."""
+    """Raised when the requested object does not exist."""
 
     code = grpc.StatusCode.NOT_FOUND
 
@@ -76,7 +76,7 @@ class PermissionDenied(OrchError):
 
 
 class Unauthenticated(OrchError):
-    """Raised when the caller shows no valid identity."""
+    """Raised when the caller has no valid identity."""
 
     code = grpc.StatusCode.UNAUTHENTICATED
 
@@ -104,31 +104,31 @@ class ResourceExhausted(OrchError):
 
 
 class OutcomeUnknown(OrchError):
-    """Raised when a write was begun and its fate was not learnt in time."""
+    """Raised when a write timed out and may or may not have been applied."""
 
     code = grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 class Unavailable(OrchError):
-    """Raised when a peer does not answer, or is not ready; repeating is safe."""
+    """Raised when a peer is unreachable or not ready. Retrying is safe."""
 
     code = grpc.StatusCode.UNAVAILABLE
 
 
 class Unimplemented(OrchError):
-    """Raised for what the contract has and this version does not do yet."""
+    """Raised for a part of the API that this version does not implement."""
 
     code = grpc.StatusCode.UNIMPLEMENTED
 
 
 class Cancelled(OrchError):
-    """Raised when the other side gave up."""
+    """Raised when the peer cancelled the call."""
 
     code = grpc.StatusCode.CANCELLED
 
 
 class Internal(OrchError):
-    """A defect: an exception that nobody expected."""
+    """Raised for an unexpected exception, which indicates a bug."""
 
     code = grpc.StatusCode.INTERNAL
 
@@ -159,12 +159,12 @@ def _from_parts(kind: type[OrchError], details: str) -> OrchError:
 
 
 def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> OrchError:
-    """The error that a gRPC status stands for.
+    """Converts a gRPC status to an error.
 
     Args:
         code: the status code.
-        details: its text, three lines when it is ours.
-        doing: what was tried ("list the services"); the first part of the message when no orch server wrote one.
+        details: the status text. An orch server sends up to three lines.
+        doing: the attempted action, such as "list the services". Used if the details do not come from orch.
     """
     kind = _BY_CODE.get(code, Internal)
     if "\n" in details or not doing:
@@ -175,29 +175,29 @@ def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> Orch
             return kind(f"cannot {doing}", *told)
         return kind(
             f"cannot {doing}",
-            details or "nobody answers",
-            "check that orch runs on this host (orch node info), then repeat",
+            details or "no response",
+            "check that orch is running on this host (orch node info), then retry",
         )
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return kind(
             f"cannot {doing}",
-            "no answer came in time, so the outcome is not known",
-            "look at the state before repeating it",
+            "the request timed out, so its outcome is unknown",
+            "check the current state before retrying",
         )
     return kind(f"cannot {doing}", details or code.name)
 
 
 def from_call_error(code: str, message: str) -> OrchError:
-    """The error that a `CallError` message (a code's name and a text) stands for."""
+    """Converts the code name and text of a `CallError` message to an error."""
     return _from_parts(_BY_NAME.get(code, Internal), message)
 
 
 @contextmanager
 def rpc_errors(doing: str = "") -> Iterator[None]:
-    """Turns a `grpc.RpcError` raised inside into the `OrchError` it stands for.
+    """Converts a `grpc.RpcError` raised in the block to the corresponding `OrchError`.
 
     Args:
-        doing: what is tried, as in "cannot ...", for statuses that carry no three-part message.
+        doing: the attempted action. It completes "cannot ..." if the status has no three-part message.
 
     Raises:
         OrchError: the call failed.

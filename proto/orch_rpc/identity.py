@@ -1,8 +1,7 @@
-"""A node's identity on disk: its certificate, its key, and the roots that it trusts.
+"""A node's identity on disk: its certificate, its key and its trusted roots.
 
-They stand together in a folder that is replaced as a whole: `certificates` is a symbolic link to a folder that is never
-changed, and a new identity is a new folder and a rename of the link. So a reader never sees the certificate of one
-identity beside the key of another, whatever is killed when.
+The three files are replaced atomically. `certificates` is a symbolic link to an immutable directory; saving writes a
+new directory and then swaps the link. A reader never sees a mismatched certificate and key, even after a crash.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ DIRECTORY_NAME: Final = "certificates"
 _CERTIFICATE: Final = "node.crt"
 _KEY: Final = "node.key"
 _ROOTS: Final = "root.crt"
-_READ_ATTEMPTS: Final = 5  # each lost race means that a newer identity was written meanwhile
+_READ_ATTEMPTS: Final = 5  # a read is retried if the identity was replaced in the meantime
 _MAX_FILE_BYTES: Final = 64 * 1024
 
 RESTORE_OR_LEAVE: Final = (
@@ -44,19 +43,19 @@ def _now_unix_ms() -> int:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a node, or a user, is.
+    """The TLS credentials of a node or a user.
 
     Raises:
-        InvalidArgument: when made of parts that do not belong together.
+        InvalidArgument: a part is invalid, or the certificate does not match the key.
     """
 
-    #: The certificate, and what links it to an older root.
+    #: The certificate, followed by the cross-signed root during root CA rotation.
     certificate_pem: bytes
     #: Its private key.
     key_pem: bytes = field(repr=False)
-    #: The roots that are trusted, one or several.
+    #: One or more trusted root certificates.
     roots_pem: bytes
-    #: What the certificate says.
+    #: The parsed fields of the certificate.
     facts: CertificateInfo = field(init=False)
 
     def __post_init__(self) -> None:
@@ -66,17 +65,17 @@ class Identity:
 
     @property
     def name(self) -> str:
-        """Node id, or name of the user."""
+        """The node ID or user name."""
         return self.facts.subject.name
 
     @property
     def role(self) -> CertificateRole:
-        """What the certificate lets its holder be."""
+        """The role that the certificate grants."""
         return self.facts.subject.role
 
     @property
     def cluster_id(self) -> str:
-        """Of which cluster."""
+        """The ID of the cluster that issued the certificate."""
         return self.facts.subject.cluster_id
 
     @property
@@ -88,7 +87,7 @@ class Identity:
         """Checks that the certificate has not expired.
 
         Raises:
-            Unauthenticated: it has; the message says what to do.
+            Unauthenticated: the certificate has expired.
         """
         now = _now_unix_ms() if now_unix_ms is None else now_unix_ms
         ended = self.facts.not_after_unix_ms
@@ -97,20 +96,20 @@ class Identity:
         day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ended / 1000))
         if self.role.is_node:
             raise Unauthenticated(
-                f"cannot speak to the cluster as node {self.name}", f"its certificate expired on {day}", REJOIN
+                f"cannot connect to the cluster as node {self.name}", f"its certificate expired on {day}", REJOIN
             )
         raise Unauthenticated(
-            f"cannot speak to the cluster as user {self.name}",
+            f"cannot connect to the cluster as user {self.name}",
             f"the certificate expired on {day}",
-            "have an admin issue another: orch cluster user add",
+            "ask an admin for a new one: orch cluster user add",
         )
 
 
 class IdentityStore:
-    """Reads and writes a node's identity below its state folder.
+    """The storage for a node's identity.
 
     Args:
-        state_dir: the folder; it must exist.
+        state_dir: the node's state directory, which must exist.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -118,14 +117,14 @@ class IdentityStore:
 
     @property
     def folder(self) -> Path:
-        """Where `node.crt`, `node.key` and `root.crt` stand."""
+        """The directory that contains `node.crt`, `node.key` and `root.crt`."""
         return self._link
 
     def load(self) -> Identity | None:
-        """The identity; None for a node that has none.
+        """Returns the stored identity, or None if there is none.
 
         Raises:
-            FailedPrecondition: it is there and cannot be used.
+            FailedPrecondition: the identity exists but is unusable.
         """
         for _ in range(_READ_ATTEMPTS):
             generation = self.generation()
@@ -144,28 +143,28 @@ class IdentityStore:
                 return Identity(*parts)
             except InvalidArgument as error:
                 raise self._unusable(str(error)) from error
-        raise self._unusable("it is being replaced all the time")
+        raise self._unusable("it keeps changing while it is being read")
 
     def generation(self) -> str:
-        """Names the identity that stands there now; changes with every `save`. Empty when there is none.
+        """Returns a value that changes with every `save`, or an empty string if there is no identity.
 
         Raises:
-            FailedPrecondition: something else is in the way.
+            FailedPrecondition: the path is not a symbolic link.
         """
         try:
             return str(self._link.readlink())
         except FileNotFoundError:
             return ""
         except OSError as error:
-            raise self._unusable("it is no symbolic link to a folder of certificates") from error
+            raise self._unusable("it is not a symbolic link to a certificate directory") from error
 
     def save(self, identity: Identity) -> None:
-        """Writes an identity so that it survives power loss, in the place of the one before.
+        """Replaces the stored identity atomically and durably.
 
         Raises:
-            OSError: it cannot be written; the one before stays.
+            OSError: the write failed. The previous identity is kept.
         """
-        self.generation()  # refuses when something else is in the way
+        self.generation()  # raises if the path is not a symbolic link
         parent = self._link.parent
         folder = parent / f"{DIRECTORY_NAME}-{secrets.token_hex(8)}"
         aside = parent / f"{folder.name}.link"
@@ -184,12 +183,12 @@ class IdentityStore:
         self._remove_others(keep=folder.name)
 
     def forget(self) -> None:
-        """Removes the identity: the node is in no cluster any more."""
+        """Removes the identity when the node leaves its cluster."""
         remove_file(self._link)
         self._remove_others(keep="")
 
     def _remove_others(self, *, keep: str) -> None:
-        """Removes folders that nothing points to; what a killed writer left too."""
+        """Removes old identities and the leftovers of interrupted writes."""
         for folder in self._link.parent.glob(f"{DIRECTORY_NAME}-*"):
             if folder.is_symlink():
                 folder.unlink(missing_ok=True)
@@ -201,11 +200,11 @@ class IdentityStore:
 
 
 class IdentitySource:
-    """The identity as it stands on disk now; read again when it was replaced. Any thread may ask.
+    """A thread-safe cache of the stored identity that reloads it when it changes.
 
     Args:
-        store: where it stands.
-        on_error: told when a newer one cannot be read; the one before is used on.
+        store: the store to read from.
+        on_error: called when a new identity cannot be read. The previous one stays in use.
     """
 
     def __init__(self, store: IdentityStore, on_error: Callable[[Exception], None] = lambda _error: None) -> None:
@@ -216,10 +215,10 @@ class IdentitySource:
         self._identity: Identity | None = None
 
     def current(self) -> Identity:
-        """The identity.
+        """Returns the current identity.
 
         Raises:
-            FailedPrecondition: there is none, or it cannot be used.
+            FailedPrecondition: the identity is missing or unusable.
         """
         with self._lock:
             try:
@@ -233,7 +232,7 @@ class IdentitySource:
                 self._on_error(error)
             if self._identity is None:
                 raise FailedPrecondition(
-                    "cannot speak to the cluster", "this node has no certificate", "join a cluster: orch cluster join"
+                    "cannot connect to the cluster", "this node has no certificate", "join a cluster: orch cluster join"
                 )
             return self._identity
 

@@ -22,7 +22,7 @@ from orch_rpc.addresses import Address
 from orch_rpc.channels import COMMON_OPTIONS
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError
 
-# The stubs make the class generic, the library does not.
+# The class is generic in the type stubs but not at run time.
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:
@@ -34,7 +34,7 @@ _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_send_message_length", defaults.RESPONSE_BYTES),
     ("grpc.so_reuseport", 0),
     ("grpc.max_allowed_incoming_connections", defaults.CONNECTIONS),
-    # Clients keep idle streams alive: their pings are wanted, not an attack.
+    # Clients ping to keep idle streams alive, which must not count as abuse.
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     ("grpc.keepalive_permit_without_calls", 1),
 )
@@ -44,11 +44,11 @@ CallObserver = Callable[[str, str, float], None]
 
 
 def _ignore_call(_method: str, _code: str, _duration_s: float) -> None:
-    """The observer of those who do not measure."""
+    """Does nothing. This is the default observer."""
 
 
 class _Guard:
-    """Runs one method's handler; what it raises becomes a status, and what became of it is observed."""
+    """A wrapper that converts a handler's exceptions to statuses and reports the outcome to an observer."""
 
     def __init__(self, method: str, observer: CallObserver) -> None:
         self._method = method
@@ -57,18 +57,18 @@ class _Guard:
     async def _abort(self, context: grpc.aio.ServicerContext[Any, Any], error: Exception) -> NoReturn:
         """Ends the call with the status of `error`."""
         if not isinstance(error, OrchError):
-            _log.exception("call failed", error, method=self._method)
+            _log.exception("call.failed", error, method=self._method)
             error = Internal(
-                f"cannot answer {self._method}",
+                f"cannot handle {self._method}",
                 f"{type(error).__name__}: {error}",
-                "this is a defect of orch; its log has the details",
+                "this is a bug in orch; see the server's log for details",
             )
         await context.abort(error.code, error.to_details())
 
     async def single(
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]
     ) -> Any:
-        """For handlers that are coroutines (unary answers, or streams that write through the context)."""
+        """Runs a coroutine handler, which returns one response or writes a stream through the context."""
         started, code = time.monotonic(), "OK"
         try:
             return await behaviour(request, context)
@@ -90,7 +90,7 @@ class _Guard:
         request: Any,
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> AsyncIterator[Any]:
-        """For handlers that are asynchronous generators."""
+        """Runs a handler that is an asynchronous generator."""
         started, code = time.monotonic(), "OK"
         answers = behaviour(request, context)
         try:
@@ -126,7 +126,7 @@ class ErrorInterceptor(_Interceptor):
         guard = _Guard(str(handler_call_details.method), self._observer)
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-            # grpc.aio asks the function itself what it is: a partial would not tell.
+            # grpc.aio inspects the type of the function, which a partial would hide.
             async def single(request: Any, context: Any) -> Any:
                 return await guard.single(behaviour, request, context)
 
@@ -140,11 +140,11 @@ class ErrorInterceptor(_Interceptor):
 
 
 def with_behaviour(handler: Any, wrap: Callable[[Callable[[Any, Any], Any]], Callable[[Any, Any], Any]]) -> Any:
-    """A method's handler with another behaviour: what interceptors return.
+    """Returns a copy of a method handler with its function wrapped, for use in interceptors.
 
     Args:
-        handler: what serves the method.
-        wrap: makes the new behaviour of the present one; a coroutine or an asynchronous generator function, as that is.
+        handler: the original method handler.
+        wrap: takes its function and returns one of the same kind (coroutine or asynchronous generator).
     """
     if handler.request_streaming:
         behaviour = handler.stream_stream if handler.response_streaming else handler.stream_unary
@@ -170,13 +170,15 @@ def new_server(
     calls_per_connection: int | None = None,
     max_request_bytes: int = defaults.REQUEST_BYTES,
 ) -> grpc.aio.Server:
-    """A server with orch's options and error mapping; add servicers, then `start_on_unix_socket` or `start_on_tls`.
+    """Creates a server with orch's options and error mapping.
+
+    Add the servicers, then call `start_on_unix_socket` or `start_on_tls`.
 
     Args:
-        observer: told of each call.
-        interceptors: what else stands before the servicers; their `OrchError`s are mapped too.
-        calls_per_connection: how many calls a connection may have open; clients queue the rest.
-        max_request_bytes: the largest message that it accepts.
+        observer: called when a call finishes.
+        interceptors: additional interceptors. Their `OrchError`s are mapped too.
+        calls_per_connection: the maximum number of concurrent calls per connection. Clients queue the rest.
+        max_request_bytes: the maximum size of a request message.
     """
     streams = [("grpc.max_concurrent_streams", calls_per_connection)] if calls_per_connection else []
     return grpc.aio.server(
@@ -186,12 +188,12 @@ def new_server(
 
 
 async def start_on_tls(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCredentials) -> None:
-    """Binds the server to a TLS port, besides what it is bound to already, and starts it.
+    """Adds a TLS port to the server and starts it.
 
     Args:
-        server: from `new_server`, with its servicers.
-        address: where to listen.
-        credentials: from `tls.py`.
+        server: a server from `new_server`, with its servicers added.
+        address: the address to listen on.
+        credentials: server credentials from `tls.py`.
 
     Raises:
         FailedPrecondition: the address cannot be used.
@@ -201,7 +203,7 @@ async def start_on_tls(server: grpc.aio.Server, address: Address, credentials: g
 
 
 def bind_tls(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCredentials) -> int:
-    """Binds a server that was not started to a TLS port; the port, which was chosen by the kernel if 0 was asked for.
+    """Binds a server to a TLS port before it starts, and returns the port. Port 0 lets the kernel choose.
 
     Raises:
         FailedPrecondition: the address cannot be used.
@@ -211,20 +213,20 @@ def bind_tls(server: grpc.aio.Server, address: Address, credentials: grpc.Server
     except RuntimeError as error:
         port, why = 0, str(error)
     else:
-        why = "the port is in use, or the address is none of this host"
+        why = "the port is in use, or the address does not belong to this host"
     if not port:
         raise FailedPrecondition(
-            f"cannot listen on {address}", why, "free the port, or name another with --listen-address"
+            f"cannot listen on {address}", why, "free the port, or choose another with --listen-address"
         )
     return port
 
 
 def _remove_stale_socket(path: Path) -> None:
-    """Removes a socket that nobody listens on any more.
+    """Removes a socket file that no process listens on.
 
     Raises:
-        AlreadyExists: somebody listens.
-        FailedPrecondition: what is there is no socket.
+        AlreadyExists: the socket is in use.
+        FailedPrecondition: the file is not a socket.
     """
     try:
         mode = path.lstat().st_mode
@@ -232,7 +234,7 @@ def _remove_stale_socket(path: Path) -> None:
         return
     if not stat.S_ISSOCK(mode):
         raise FailedPrecondition(
-            f"cannot listen on {path}", "a file that is no socket is in the way", "remove it, or name another path"
+            f"cannot listen on {path}", "the file exists and is not a socket", "remove it, or choose another path"
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(1.0)
@@ -242,21 +244,21 @@ def _remove_stale_socket(path: Path) -> None:
             path.unlink(missing_ok=True)
             return
     raise AlreadyExists(
-        f"cannot listen on {path}", "another process listens there", "stop it first, or name another path"
+        f"cannot listen on {path}", "another process is listening on it", "stop it first, or choose another path"
     )
 
 
 async def start_on_unix_socket(server: grpc.aio.Server, path: Path, *, mode: int = 0o660, group: str = "") -> None:
-    """Binds the server to a unix socket and starts it. The folder must exist.
+    """Binds the server to a Unix socket and starts it. The parent directory must exist.
 
     Args:
-        server: from `new_server`, with its servicers.
-        path: the socket's path, at most 107 bytes (the kernel's bound).
-        mode: its permission bits.
-        group: who owns it besides root; ignored when there is no such group on this host.
+        server: a server from `new_server`, with its servicers added.
+        path: the socket's path, which the kernel limits to 107 bytes.
+        mode: the socket's permission bits.
+        group: the socket's group. Ignored if the host has no such group.
 
     Raises:
-        AlreadyExists: another process listens there.
+        AlreadyExists: the socket is in use.
         FailedPrecondition: the path cannot be used.
     """
     _make_way(path)
@@ -265,14 +267,14 @@ async def start_on_unix_socket(server: grpc.aio.Server, path: Path, *, mode: int
         await server.start()
         _set_owner(path, mode, group)
     except (OSError, RuntimeError) as error:
-        raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the folder and its owner") from error
+        raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the directory and its owner") from error
 
 
 def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.socket:
-    """A listening unix socket for what speaks no gRPC, otherwise as `start_on_unix_socket`; non-blocking.
+    """Returns a non-blocking Unix listener for protocols other than gRPC. See `start_on_unix_socket` for arguments.
 
     Raises:
-        AlreadyExists: another process listens there.
+        AlreadyExists: the socket is in use.
         FailedPrecondition: the path cannot be used.
     """
     _make_way(path)
@@ -283,7 +285,7 @@ def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.s
         listener.listen()
     except OSError as error:
         listener.close()
-        raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the folder and its owner") from error
+        raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the directory and its owner") from error
     listener.setblocking(False)  # noqa: FBT003 -- the library's
     return listener
 
@@ -291,7 +293,7 @@ def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.s
 def _make_way(path: Path) -> None:
     if len(os.fsencode(path)) > 107:
         raise FailedPrecondition(
-            f"cannot listen on {path}", "a unix socket's path has at most 107 bytes", "use a shorter folder name"
+            f"cannot listen on {path}", "a Unix socket path is limited to 107 bytes", "use a shorter directory name"
         )
     _remove_stale_socket(path)
 
@@ -308,5 +310,5 @@ def _set_owner(path: Path, mode: int, group: str) -> None:
 
 
 async def stop(server: grpc.aio.Server, *, grace_s: float = defaults.NODE_CALL_TIMEOUT_MS / 1000) -> None:
-    """Takes no new calls, gives those under way `grace_s` seconds, then ends them."""
+    """Stops accepting calls, and cancels those still running after `grace_s` seconds."""
     await server.stop(grace_s)

@@ -1,7 +1,7 @@
-"""Mutual TLS: credentials of servers, channels to managers, and why a connection did not come about.
+"""Mutual TLS: server credentials, channels to managers, and fetching the root certificate to join a cluster.
 
-A server reads its identity anew for every handshake, so a renewed certificate or a changed set of roots needs no
-restart. A channel keeps the identity that it was made with; `ManagerChannels` makes new ones when it was replaced.
+A server checks for a new identity on every handshake, so renewed certificates and changed roots need no restart. A
+channel keeps the identity that it was created with, so `ManagerChannels` recreates channels when the identity changes.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _server_credentials(
     configuration = _server_configuration(served, check_clients=check_clients)
 
     def fetch() -> Any:
-        """Called by grpc, on a thread of its own, before each handshake; None: as before."""
+        """Returns the new configuration, or None if unchanged. Runs on a gRPC thread before each handshake."""
         nonlocal served
         on_accept()
         try:
@@ -61,9 +61,9 @@ def _server_credentials(
 def mutual_server_credentials(
     source: IdentitySource, on_accept: Callable[[], None] = lambda: None
 ) -> grpc.ServerCredentials:
-    """For the port of managers and people (2377): a client without a certificate of the cluster is not let in.
+    """Returns credentials for the manager port (2377), which requires a client certificate from the cluster.
 
-    `on_accept` is called on a thread of gRPC for each new connection, before its handshake.
+    `on_accept` is called on a gRPC thread for each new connection, before its handshake.
 
     Raises:
         FailedPrecondition: there is no identity.
@@ -74,9 +74,9 @@ def mutual_server_credentials(
 def joining_server_credentials(
     source: IdentitySource, on_accept: Callable[[], None] = lambda: None
 ) -> grpc.ServerCredentials:
-    """For the port of those who join (2378): the manager shows its certificate, the client shows none.
+    """Returns credentials for the join port (2378), where only the manager presents a certificate.
 
-    `on_accept` is called on a thread of gRPC for each new connection, before its handshake.
+    `on_accept` is called on a gRPC thread for each new connection, before its handshake.
 
     Raises:
         FailedPrecondition: there is no identity.
@@ -93,14 +93,14 @@ def _channel(address: Address | str, credentials: grpc.ChannelCredentials) -> gr
 
 
 def manager_channel(address: Address | str, identity: Identity) -> grpc.aio.Channel:
-    """A mutually authenticated channel to a manager. Connects on first use; close it when done.
+    """Returns a mutual TLS channel to a manager. It connects on first use, and the caller must close it.
 
     Args:
-        address: `host:port`; whoever answers there must show a manager's certificate of this cluster.
-        identity: who we are; a node's or a user's.
+        address: `host:port`. The server must present a manager certificate from this cluster.
+        identity: the client's node or user identity.
 
     Raises:
-        Unauthenticated: our certificate has expired; the message says what to do.
+        Unauthenticated: the client's certificate has expired.
     """
     identity.check_valid()
     return _channel(
@@ -109,20 +109,20 @@ def manager_channel(address: Address | str, identity: Identity) -> grpc.aio.Chan
 
 
 def joining_channel(address: Address, roots_pem: bytes) -> grpc.aio.Channel:
-    """A channel to a manager's joining port: it proves who it is, we do not.
+    """Returns a channel to a manager's join port. Only the manager is authenticated.
 
     Args:
-        address: of the manager; the port for joining stands above it.
-        roots_pem: whoever answers must show a manager's certificate that one of these issued.
+        address: the manager's regular address, from which the join port is derived.
+        roots_pem: the roots against which the manager's certificate is verified.
     """
     return _channel(address.for_joining, grpc.ssl_channel_credentials(roots_pem))
 
 
 class ManagerChannels:
-    """Channels to managers by address, kept open, and made anew when our identity was replaced.
+    """A cache of channels to managers, which are recreated when the client's identity changes.
 
     Args:
-        source: who we are.
+        source: provides the client's identity.
     """
 
     def __init__(self, source: IdentitySource) -> None:
@@ -132,13 +132,13 @@ class ManagerChannels:
         self._closing: dict[asyncio.Task[None], grpc.aio.Channel] = {}
 
     def get(self, address: Address | str) -> grpc.aio.Channel:
-        """The channel to an address; a fresh one when the last was closed, or made with an older identity.
+        """Returns the channel to an address, replacing it if it is closed or uses an old identity.
 
-        Channels of an older identity are closed once their calls have ended, or after a few seconds.
+        Channels with an old identity are closed when their calls finish, or after a few seconds.
 
         Raises:
-            Unauthenticated: our certificate has expired.
-            FailedPrecondition: we have none.
+            Unauthenticated: the client's certificate has expired.
+            FailedPrecondition: the client has no certificate.
         """
         identity = self._source.current()
         if identity is not self._identity:
@@ -153,9 +153,9 @@ class ManagerChannels:
         return present
 
     def only(self, address: Address | str) -> grpc.aio.Channel:
-        """As `get`, for those who speak with one manager at a time: the channels to all others are closed.
+        """Returns a channel like `get`, and closes the channels to all other managers.
 
-        A channel that nobody uses would try on and on to connect, with the identity of the time when it was made.
+        An unused channel would keep reconnecting with the identity that it was created with.
         """
         channel = self.get(address)
         for other in [key for key in self._channels if key != str(address)]:
@@ -174,7 +174,7 @@ class ManagerChannels:
         closing.add_done_callback(lambda task: self._closing.pop(task, None))
 
     async def close(self) -> None:
-        """Closes them all, whatever runs on them."""
+        """Closes all channels and cancels their calls."""
         channels = [*self._channels.values(), *self._closing.values()]
         closing = list(self._closing)
         self._channels = {}
@@ -183,26 +183,26 @@ class ManagerChannels:
         await asyncio.gather(*closing, *(channel.close(None) for channel in channels), return_exceptions=True)
 
 
-# ---- the first contact -----------------------------------------------------------------------------
+# ---- joining ---------------------------------------------------------------------------------------
 
 
 async def fetch_root(address: Address, root_digest: str) -> bytes:
-    """The cluster's root certificate, from a manager that nothing is known of but its address, checked by its digest.
+    """Fetches the root certificate from a manager that is not trusted yet, and verifies its digest.
 
     Args:
-        address: of a manager; the port for joining stands above it.
-        root_digest: SHA-256 of the root, hexadecimal, from the join token.
+        address: the manager's regular address, from which the join port is derived.
+        root_digest: the hexadecimal SHA-256 of the root, from the join token.
 
     Returns:
-        The root as PEM.
+        The root certificate in PEM format.
 
     Raises:
-        Unavailable: nobody answers there, or not as a manager does.
-        Unauthenticated: the manager is of another cluster.
+        Unavailable: the server is unreachable or is not a manager.
+        Unauthenticated: the manager belongs to another cluster.
     """
     what = f"cannot join through {address}"
     shown = await asyncio.to_thread(_shown_certificate, address.for_joining, what)
-    # Whoever answered is believed to be itself, no more; the digest decides whether it is the one that we look for.
+    # The server's own certificate is trusted for this one call only. The digest check below verifies the result.
     async with joining_channel(address, shown.encode()) as channel:
         with rpc_errors(f"ask {address} for the cluster's root certificate"):
             answer = await CAStub(channel).GetRootCertificate(
@@ -211,25 +211,25 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
     try:
         root = first(answer.certificate_pem)
     except InvalidArgument as error:
-        raise Unavailable(what, "it does not answer as a manager does", "check the address") from error
+        raise Unavailable(what, "the server is not an orch manager", "check the address") from error
     if digest(root) != root_digest:
         raise Unauthenticated(
             what,
-            "its root certificate is not the one that the token names: it is a manager of another cluster, "
-            "somebody is in between, or the root was rotated since the token was printed",
+            "its root certificate does not match the token: the manager belongs to another cluster, the "
+            "connection was intercepted, or the root CA was rotated after the token was printed",
             "check the address, and print the token again on a manager: orch cluster token worker",
         )
     return root
 
 
 def _shown_certificate(address: Address, what: str) -> str:
-    """The certificate, PEM, that a server shows; nothing about it is checked yet."""
+    """Returns the certificate that a server presents, in PEM format, without verifying it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    advice = f"check the address and the firewall: those who join come to port {address.port}"
+    advice = f"check the address and the firewall: joining nodes connect to port {address.port}"
     try:
         with (
             socket.create_connection((address.host, address.port), timeout=_CONNECT_TIMEOUT_S) as connection,
@@ -237,11 +237,11 @@ def _shown_certificate(address: Address, what: str) -> str:
         ):
             shown = encrypted.getpeercert(binary_form=True)
     except ssl.SSLError as error:
-        raise Unavailable(what, f"what answers there does not speak TLS 1.3 ({error.reason})", advice) from error
+        raise Unavailable(what, f"the server does not support TLS 1.3 ({error.reason})", advice) from error
     except TimeoutError as error:
-        raise Unavailable(what, f"nobody answered within {_CONNECT_TIMEOUT_S:g} s", advice) from error
+        raise Unavailable(what, f"no response within {_CONNECT_TIMEOUT_S:g} s", advice) from error
     except OSError as error:
         raise Unavailable(what, error.strerror or str(error), advice) from error
     if shown is None:
-        raise Unavailable(what, "it shows no certificate", advice)
+        raise Unavailable(what, "the server presented no certificate", advice)
     return ssl.DER_cert_to_PEM_cert(shown)

@@ -1,8 +1,8 @@
-"""Join tokens: what admits a new node, and tells it which cluster to trust.
+"""Join tokens, with which a new node and a cluster authenticate each other.
 
-`ORCHTKN-1-<digest of the root certificate>-<secret>`, both in base 36. The digest (SHA-256 of its DER form, 50 digits)
-lets the joiner check the manager before it says anything; the secret (128 bits, 25 digits) lets the manager check the
-joiner. Which of the cluster's two secrets matches decides the role. (SwarmKit: ca/config.go)
+The format is `ORCHTKN-1-<root certificate digest>-<secret>`, both in base 36. The node uses the digest (SHA-256 of the
+DER form, 50 digits) to verify the manager before it sends the token. The manager uses the secret (128 bits, 25 digits)
+to verify the node. The cluster has one secret per role (SwarmKit: ca/config.go).
 """
 
 from __future__ import annotations
@@ -25,45 +25,45 @@ _DIGEST_BITS: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """A token, taken apart. Its secret is in no representation of it."""
+    """A parsed join token. Its repr hides the secret."""
 
     #: SHA-256 of the root certificate, hexadecimal.
     root_digest: str
-    #: What the manager compares.
+    #: Authenticates the node and determines its role.
     secret: str
 
     def __repr__(self) -> str:
         return f"JoinToken(root_digest={self.root_digest!r}, secret=…)"
 
     def to_text(self) -> str:
-        """The token as people pass it on."""
+        """Returns the token in the form that users copy."""
         return f"{_PREFIX}-{_to_base36(int(self.root_digest, 16), _DIGEST_DIGITS)}-{self.secret}"
 
 
 def new_secret() -> str:
-    """A fresh secret of 128 random bits."""
+    """Generates a random 128-bit secret."""
     return _to_base36(secrets.randbits(128), _SECRET_DIGITS)
 
 
 def parse_token(text: str) -> JoinToken:
-    """Takes a token apart.
+    """Parses a join token.
 
     Raises:
-        InvalidArgument: it has another form. The message never repeats it.
+        InvalidArgument: the token is malformed. The message never includes the token.
     """
     match = _FORM.fullmatch(text.strip())
     digest = int(match.group(1), 36) if match is not None else 1 << _DIGEST_BITS
     if match is None or digest >> _DIGEST_BITS:
         raise InvalidArgument(
             "cannot use the join token",
-            f"it does not have the form {_PREFIX}-…-… (it may have been cut when it was copied)",
+            f"it does not have the form {_PREFIX}-…-… (it may have been truncated when copied)",
             "print it on a manager with orch cluster token worker, or orch cluster token manager",
         )
     return JoinToken(root_digest=f"{digest:064x}", secret=match.group(2))
 
 
 def secrets_match(given: str, kept: str) -> bool:
-    """Compares two secrets in a time that does not depend on where they differ. An empty one matches nothing."""
+    """Compares two secrets in constant time. An empty secret matches nothing."""
     return bool(kept) and hmac.compare_digest(given.encode(), kept.encode())
 
 

@@ -1,1 +1,1 @@
-"""What both ends of a build share: the session protocol and the rules for build contexts."""
+"""The session protocol and the rules for build contexts, shared by both ends of a build."""

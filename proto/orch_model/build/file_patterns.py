@@ -1,12 +1,11 @@
-"""Patterns of file names: the lines of `.dockerignore`, the wildcards of COPY and ADD, the shell's in `${a#p}`.
+"""File name patterns: `.dockerignore` lines, COPY and ADD wildcards, and shell patterns as in `${a#p}`.
 
-Source: docker's references for them, which use the rules of Go's filepath.Match, and `**` for any number of folders.
+The syntax follows Docker's references: Go's filepath.Match, plus `**` for any number of directories.
 
-Every pattern is matched in time that grows with the lengths of pattern and name alone, whatever they are. What lies
-between two stars has a fixed length, so if its first occurrence does not lead to a match, no later one does: the
-regular expressions hold on to it (atomic groups) instead of trying all ways.
+No pattern causes exponential backtracking. The text between two stars has a fixed length, so if its first occurrence
+does not lead to a match, no later one does. Atomic groups therefore commit to the first occurrence.
 
-The command line matches a build's folder on its way to a node: nothing is imported here that makes it start later.
+The command line imports this module for every build, so it avoids slow imports.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-#: Lines with wildcards of one `.dockerignore`: each is tried for each file.
+#: Maximum number of wildcard lines in a `.dockerignore`. Each is tried against every file.
 PATTERNS_MAX = 1000
-#: Its lines in all: names without wildcards are looked up.
+#: Maximum total number of lines. Names without wildcards cost only a lookup.
 RULES_MAX = 100_000
 PATTERN_CHARACTERS_MAX = 4096
-#: Expressions that one line may stand for: each `**` inside of a name doubles them.
+#: Maximum number of alternatives that a line expands to. Each `**` inside a name doubles them.
 _WAYS_MAX = 8
 _DEEP = re.compile(r"(?<!\\)\*\*+")
 _WILD = re.compile(r"[*?\[\\]")
@@ -30,36 +29,36 @@ _NAME_ENDS = r"(?=/|\Z)"
 
 
 class PatternError(ValueError):
-    """Raised for a pattern that is malformed."""
+    """A pattern is malformed."""
 
 
 def has_wildcard(path: str) -> bool:
-    """Whether a source of COPY is a pattern."""
+    """Returns whether a COPY source is a pattern."""
     return bool(_WILD.search(path))
 
 
 def component_regex(pattern: str) -> re.Pattern[str]:
-    """The regular expression of one path component.
+    """Compiles the pattern of one path component.
 
     Raises:
-        PatternError: a bracket is open or empty.
+        PatternError: a bracket expression is unclosed or empty.
     """
     return re.compile(_component(pattern) + r"\Z", re.DOTALL)
 
 
 def shell_regex(pattern: str, *, longest: bool) -> re.Pattern[str]:
-    """A shell's pattern of `*` and `?`, where everything else stands for itself; to be used with `match` or `sub`.
+    """Compiles a shell pattern for use with `match` or `sub`. Only `*` and `?` are special.
 
     Args:
-        pattern: with its escapes taken away.
-        longest: match as much as possible; else as little.
+        pattern: the pattern, with escapes already removed.
+        longest: whether to match as much as possible instead of as little.
     """
     pieces = ["".join("." if one == "?" else re.escape(one) for one in piece) for piece in pattern.split("*")]
     return re.compile(_joined(pieces, ".", longest=longest), re.DOTALL)
 
 
 def _joined(pieces: list[str], any_character: str, *, longest: bool = True) -> str:
-    """What stands between stars, each piece at its first place; only the last one looks further."""
+    """Joins the pieces between stars. Only the last piece may match beyond its first occurrence."""
     if len(pieces) == 1:
         return pieces[0]
     first, *middle, last = pieces
@@ -68,7 +67,7 @@ def _joined(pieces: list[str], any_character: str, *, longest: bool = True) -> s
 
 
 def _component(pattern: str) -> str:
-    """The expression of one path component; it says nothing of what follows."""
+    """Returns the unanchored regular expression for one path component."""
     if len(pattern) > PATTERN_CHARACTERS_MAX:
         raise PatternError(f"the pattern {pattern[:50]!r}... is longer than {PATTERN_CHARACTERS_MAX} characters")
     pieces = [""]
@@ -103,7 +102,7 @@ def _bracket(pattern: str, index: int) -> tuple[str, int]:
         if pattern[index : index + 1] == "-":
             high, index = _bracket_character(pattern, index + 1)
         if high < low:
-            raise PatternError(f"the pattern {pattern!r} has a range that runs backwards")
+            raise PatternError(f"the pattern {pattern!r} has a reversed character range")
         items += f"{re.escape(low)}-{re.escape(high)}"
     return f"(?!/)[{'^' if negated else ''}{items}]", index + 1
 
@@ -116,20 +115,20 @@ def _bracket_character(pattern: str, index: int) -> tuple[str, int]:
         if character:
             return character, index + 1
     if character in ("", "]", "-"):
-        raise PatternError(f"the pattern {pattern!r} has an open or empty [ ]")
+        raise PatternError(f"the pattern {pattern!r} has an unclosed or empty [ ]")
     return character, index + 1
 
 
 class IgnoreRules:
-    """The lines of a `.dockerignore`: the last one that matches a path, or a folder above it, decides."""
+    """The rules of a `.dockerignore`. The last rule that matches a path or one of its parents wins."""
 
     def __init__(self, lines: Iterable[str]) -> None:
-        """Compile the lines.
+        """Compiles the lines.
 
         Raises:
             PatternError: a line is malformed, or there are too many.
         """
-        #: Whether each rule leaves out or brings back; names without wildcards and patterns hold their positions here.
+        #: Whether each rule excludes or re-includes. `_names` and `_patterns` hold indexes into this list.
         self._excludes: list[bool] = []
         self._names: dict[str, int] = {}
         self._patterns: list[tuple[int, re.Pattern[str]]] = []
@@ -153,7 +152,7 @@ class IgnoreRules:
         self.has_exceptions = not all(self._excludes)
 
     def ignores(self, path: str) -> bool:
-        """Whether `path`, relative to the build's folder, is left out."""
+        """Returns whether `path`, relative to the build context, is excluded."""
         last = self._names.get(path, -1)
         end = path.find("/") if self._names else -1
         while end >= 0:
@@ -169,7 +168,7 @@ class IgnoreRules:
 
 
 def _clean(text: str) -> list[str]:
-    """The components, with `.` and `..` resolved; none for a path that leads out of the folder or names all of it."""
+    """Returns the components with `.` and `..` resolved; empty for the context itself or a path outside it."""
     parts: list[str] = []
     for part in text.split("/"):
         if part == "..":
@@ -182,12 +181,12 @@ def _clean(text: str) -> list[str]:
 
 
 def path_regex(parts: list[str]) -> re.Pattern[str]:
-    """The expression of a path's components, among which `**` stands for any number of folders.
+    """Compiles path components, in which `**` matches any number of directories.
 
-    With `match` it finds the path, and all that is below it.
+    With `match`, the result accepts the path and everything below it.
 
     Raises:
-        PatternError: a bracket is open or empty, or there are too many `**` within names.
+        PatternError: a bracket expression is unclosed or empty, or names contain too many `**`.
     """
     ways: list[list[str]] = [[]]
     for part in parts:
@@ -198,7 +197,7 @@ def path_regex(parts: list[str]) -> re.Pattern[str]:
 
 
 def _spelled_out(part: str) -> list[list[str]]:
-    """What a component stands for: `a**b` for `ab` and for `a*/**/b`, `**b` for `**/*b`, `a**` for `a*`."""
+    """Expands `**` within a name: `a**b` to `ab` and `a*/**/b`, `**b` to `**/*b`, and `a**` to `a*`."""
     if part.strip("*") == "":
         return [["**" if len(part) > 1 else part]]
     first, *rest = _DEEP.split(part)
@@ -218,7 +217,7 @@ def _spelled_out(part: str) -> list[list[str]]:
 
 
 def _way(components: list[str]) -> str:
-    """One path's expression: what lies between two `**` is held at its first place, as pieces between stars are."""
+    """Returns the regular expression for one alternative. Text between two `**` commits to its first occurrence."""
     runs: list[list[str]] = [[]]
     for component in components:
         if component == "**":

@@ -1,4 +1,4 @@
-"""Checks out `URL[#REF[:FOLDER]]` without history, for build contexts on the client and for ADD on a node."""
+"""Checks out `URL[#REF[:DIR]]` without history, for build contexts on the client and for ADD on a node."""
 
 import os
 import re
@@ -23,7 +23,7 @@ class GitError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class GitSource:
-    """A repository, a branch, tag or commit (empty: the default branch), and a folder in it."""
+    """A repository, a branch, tag or commit (empty for the default branch), and a subdirectory."""
 
     url: str
     ref: str
@@ -36,22 +36,22 @@ def without_credentials(url: str) -> str:
 
 
 def parse(word: str) -> GitSource:
-    """Splits `URL[#REF[:FOLDER]]`.
+    """Splits `URL[#REF[:DIR]]`.
 
     Raises:
-        GitError: the reference or the folder is invalid.
+        GitError: the reference or the directory is invalid.
     """
     url, _, fragment = word.partition("#")
     ref, _, folder = fragment.partition(":")
     if ref and not _REF.match(ref):
-        raise GitError(f"{ref!r} is not a valid branch, tag or commit; write URL#REF:FOLDER")
+        raise GitError(f"{ref!r} is not a valid branch, tag or commit; write URL#REF:DIR")
     if ".." in folder.split("/"):
-        raise GitError(f"the folder {folder!r} leads out of the repository")
+        raise GitError(f"the directory {folder!r} is outside the repository")
     return GitSource(url, ref, folder.strip("/"))
 
 
 def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *, keep_git: bool) -> None:
-    """Checks out a repository and its submodules into the empty folder `target`; `keep_git` keeps `.git`.
+    """Checks out a repository and its submodules into the empty directory `target`; `keep_git` keeps `.git`.
 
     Raises:
         GitError: git fails or times out.
@@ -60,7 +60,7 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
     environment = {name: value for name, value in environment.items() if name not in _REPOSITORY_VARIABLES} | _SETTINGS
 
     def git(*words: str) -> str:
-        # The words are an argument list, and none of them can be taken for an option.
+        # No shell is involved, and no user input can be mistaken for an option.
         command = ["git", "-C", str(target), "-c", f"core.hooksPath={os.devnull}", *_login_options(source.url), *words]
         try:
             ran = subprocess.run(
@@ -88,7 +88,7 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
 
 
 def _login_options(url: str) -> list[str]:
-    """Returns options that give git the URL's login without storing it in `.git`, which may end up in an image."""
+    """Returns options that pass the URL's credentials to git without storing them in `.git`, and thus in an image."""
     server = "/".join(url.split("/")[:3]) + "/"
     if server == without_credentials(server):
         return []

@@ -1,22 +1,18 @@
-"""What a builder and the node that builds say to each other, over any stream of bytes both ways.
+"""The protocol between a build client and the node that runs the build.
 
-The stream is a unix socket of the node, or rides on a relay from elsewhere. Each frame is one byte for its kind, four
-for the length of what follows, and that. In this order:
+It runs over the node's Unix socket or through a relay. A frame consists of a one-byte type, a four-byte length and the
+payload. Frames are sent in this order:
 
-    the client                          the node
-    WISH      what to build, as JSON;
-              with a listing of each
-              folder that it may read
-                                        NEED      the files that it lacks, as JSON: positions in each listing
-    PART, LAST  their contents in
-              that order
-                                        EVENT     what happens, as JSON, any number of times
-                                        RESULT    the image, as JSON; or FAILURE; and the end of the stream
+    client  REQUEST          JSON: what to build, with a listing of each context
+    node    NEED             JSON: the files that the node lacks, as indexes into the listings
+    client  PART, LAST       the contents of those files, in the same order
+    node    EVENT            JSON: progress, any number of times
+    node    RESULT, FAILURE  JSON: the image or the error; this ends the stream
 
-While it builds, the node may ask for connections to the client's ssh agent: AGENT_OPEN, AGENT_DATA and AGENT_CLOSE each
-begin with four bytes for the connection's number, and go both ways. A client that goes away ends the build.
+During the build, the node may open connections to the client's SSH agent. AGENT_OPEN, AGENT_DATA and AGENT_CLOSE travel
+in both directions and start with a four-byte connection number. The build is cancelled if the client disconnects.
 
-Both sides check what the other sends. The command line imports this each time: nothing here makes it start later.
+Both sides validate what they receive. The command line imports this module for every build, so it avoids slow imports.
 """
 
 from __future__ import annotations
@@ -29,19 +25,19 @@ if TYPE_CHECKING:
     from typing import Any
 
 VERSION = 1
-#: Beside the manager's socket of the same node.
+#: Located in the same directory as the manager's socket.
 SOCKET_NAME = "build.sock"
 
 REQUEST, NEED, PART, LAST = b"W", b"N", b"P", b"L"
 EVENT, RESULT, FAILURE = b"E", b"R", b"F"
 AGENT_OPEN, AGENT_DATA, AGENT_CLOSE = b"O", b"D", b"C"
 
-#: The most of a file in one frame.
+#: Maximum amount of file content per frame.
 PART_BYTES = 1024 * 1024
-#: The listings of the largest folders.
+#: Large enough for the listings of the largest contexts.
 FRAME_BYTES_MAX = 128 * 1024 * 1024
 ENTRIES_MAX = 200_000
-#: The files of a build's folders.
+#: Maximum total size of the files in a build's contexts.
 CONTEXT_BYTES_MAX = 4 * 1024**3
 DOCKERFILE_BYTES_MAX = 1024 * 1024
 
@@ -49,14 +45,14 @@ _HEAD_BYTES = 5
 
 
 class SessionBroken(Exception):  # noqa: N818 -- it says what happened
-    """Raised when the other side has gone, or says what it may not."""
+    """The peer has disconnected or violated the protocol."""
 
 
 class BuildSession:
-    """One side of a build's conversation.
+    """One end of a build session.
 
     Args:
-        connection: a connected stream socket; it stays the caller's.
+        connection: a connected stream socket. The caller closes it.
     """
 
     def __init__(self, connection: socket) -> None:
@@ -64,45 +60,47 @@ class BuildSession:
         self._buffer = bytearray()
 
     def set_timeout(self, seconds: float | None) -> None:
-        """How long the other side may be silent, or may not listen; None: for ever."""
+        """Sets the timeout for sending and receiving. None disables it."""
         self._connection.settimeout(seconds)
 
     def send(self, kind: bytes, content: bytes = b"") -> None:
         """Sends one frame.
 
         Raises:
-            SessionBroken: the other side has gone.
+            SessionBroken: the peer has disconnected.
         """
         try:
             self._connection.sendall(kind + len(content).to_bytes(_HEAD_BYTES - 1, "big") + content)
         except OSError as error:
-            raise SessionBroken(f"the other side has gone: {error.strerror}") from error
+            raise SessionBroken(f"the connection was lost: {error.strerror}") from error
 
     def send_json(self, kind: bytes, value: object) -> None:
         """Sends one frame of JSON; see `send`."""
         self.send(kind, quick_json.dumps(value))
 
     def receive(self) -> tuple[bytes, bytes]:
-        """The next frame: its kind and content.
+        """Returns the type and payload of the next frame.
 
         Raises:
-            SessionBroken: the stream has ended, or holds no frame.
+            SessionBroken: the stream has ended, or the frame is invalid.
         """
         head = self._take(_HEAD_BYTES)
         length = int.from_bytes(head[1:], "big")
         if length > FRAME_BYTES_MAX:
-            raise SessionBroken("the other side sends what is no frame; are both of one version?")
+            raise SessionBroken("the peer sent an invalid frame; check that both sides run the same version")
         return head[:1], self._take(length)
 
     def expect(self, kind: bytes) -> Any:
-        """The JSON of the next frame, which must be of a kind.
+        """Returns the parsed JSON of the next frame, which must have the given type.
 
         Raises:
-            SessionBroken: it is of another, or no JSON, or there is none.
+            SessionBroken: the frame is missing, has another type or is not valid JSON.
         """
         found, content = self.receive()
         if found != kind:
-            raise SessionBroken(f"the other side sends {found!r} where {kind!r} belongs; are both of one version?")
+            raise SessionBroken(
+                f"expected frame {kind!r} but got {found!r}; check that both sides run the same version"
+            )
         return parse_json(content)
 
     def _take(self, count: int) -> bytes:
@@ -113,7 +111,7 @@ class BuildSession:
             except OSError as error:
                 raise SessionBroken(f"the other side has gone: {error.strerror or 'it is silent'}") from error
             if not data:
-                raise SessionBroken("the other side ended the conversation")
+                raise SessionBroken("the peer closed the connection")
             buffer += data
         taken = bytes(buffer[:count])
         del buffer[:count]
@@ -129,7 +127,7 @@ class FailureFinder:
         self.failure: dict[str, str] = {}
 
     def feed(self, data: bytes) -> None:
-        """Takes the next bytes of the stream."""
+        """Consumes the next bytes of the stream."""
         buffer = self._buffer
         buffer += data
         while len(buffer) >= (end := _HEAD_BYTES + int.from_bytes(buffer[1:_HEAD_BYTES], "big")):
@@ -139,12 +137,12 @@ class FailureFinder:
 
 
 def parse_json(content: bytes) -> Any:
-    """JSON that came in a frame.
+    """Parses the payload of a frame.
 
     Raises:
-        SessionBroken: it is none.
+        SessionBroken: the payload is not valid JSON.
     """
     try:
         return quick_json.loads(content)
     except (ValueError, RecursionError) as error:
-        raise SessionBroken(f"the other side sends what is no JSON: {error}") from error
+        raise SessionBroken(f"the peer sent invalid JSON: {error}") from error

@@ -1,8 +1,8 @@
-"""What a network needs of the nodes that hold it, and whether a node has it.
+"""Network options, and the node features that a network requires.
 
-One rule for the plan, the allocator and the scheduler. What is needed and what nodes say that they have are the same
-words: ``macvlan``, ``ipvlan``, ``wireguard`` (what the kernel can do), ``link:eth0`` (an interface). A node with
-``eth0`` and ``vlan`` has ``eth0.10`` as well: VLAN interfaces are made when they are needed.
+The plan, the allocator and the scheduler share these rules. Networks and nodes use the same feature names: ``macvlan``,
+``ipvlan`` and ``wireguard`` for kernel support, and ``link:eth0`` for an interface. A node with ``link:eth0`` and
+``vlan`` also satisfies ``link:eth0.10``, because VLAN interfaces are created on demand.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ IPVLAN: Final = "ipvlan"
 WIREGUARD: Final = "wireguard"
 VLAN: Final = "vlan"
 LINK: Final = "link:"
-#: Drivers whose tasks stand in the network of one of the node's interfaces, with addresses of their own there.
+#: Drivers that attach tasks directly to the network of a host interface, each with its own address.
 DIRECT_DRIVERS: Final = (MACVLAN, IPVLAN)
-#: Networks that are there without being made: the node's own, and none at all.
+#: Networks that always exist: the host's network, and no network.
 HOST, NONE = "host", "none"
 PREDEFINED: Final = (HOST, NONE, "bridge")
 #: The driver option that unblocks the cloud metadata service, and the privilege that tasks on such a network need.
@@ -33,12 +33,12 @@ ENCRYPTED_OPTION: Final = "encrypted"
 
 
 def allows_cloud_metadata(spec: NetworkSpec) -> bool:
-    """Whether tasks on the network may connect to the cloud metadata service."""
+    """Returns whether tasks on the network may connect to the cloud metadata service."""
     return spec.driver_options.get(CLOUD_METADATA) == "true"
 
 
 def required_features(spec: NetworkSpec) -> tuple[str, ...]:
-    """What a network needs of a node; empty when any will do."""
+    """Returns the features that a node needs to host a network."""
     if spec.driver in DIRECT_DRIVERS:
         return spec.driver, f"{LINK}{spec.driver_options.get('parent', '')}"
     needs = (WIREGUARD,) if spec.encrypted else ()
@@ -46,12 +46,12 @@ def required_features(spec: NetworkSpec) -> tuple[str, ...]:
 
 
 def missing_feature_reason(needs: Collection[str], features: Collection[str]) -> str:
-    """The first need that a node does not meet, as a reason; empty when it meets all."""
+    """Describes the first required feature that a node lacks, or returns an empty string."""
     return next((_reason(need) for need in needs if not _has(need, features)), "")
 
 
 def split_vlan(link: str) -> tuple[str, int]:
-    """``eth0.10`` as ("eth0", 10); the number is 0 for a name that ends in no VLAN's."""
+    """Splits ``eth0.10`` into ("eth0", 10). The VLAN ID is 0 if the name has none."""
     base, dot, number = link.rpartition(".")
     if dot and base and number.isdecimal() and 1 <= int(number) <= _LAST_VLAN:
         return base, int(number)

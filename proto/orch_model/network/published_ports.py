@@ -1,4 +1,4 @@
-"""Where published ports answer, and which can stand beside each other. Pure."""
+"""Detects conflicts between published ports."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Final
 
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
 
-#: Address, protocol, port. The address "" stands for all of a node, and the name of an interface for those it has.
+#: Address, protocol and port. An empty address means all addresses; an interface name means that interface's addresses.
 HostPort = tuple[str, int, int]
 _ANY_IPV4, _ANY_IPV6, _NAMED = "0.0.0.0", "::", "<interface>"  # noqa: S104 - compared, not bound
 _INTERFACE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,14}")
 
 
 def host_port_of(port: PortConfig) -> HostPort:
-    """What a port takes of a node."""
+    """Returns the address, protocol and port that a published port occupies on a node."""
     return port.host_ip, port.protocol or PORT_PROTOCOL_TCP, port.published_port
 
 
 def is_interface_name(host_ip: str) -> bool:
-    """Whether a port is published at an interface, not at an address."""
+    """Returns whether `host_ip` is an interface name rather than an address."""
     return _INTERFACE.fullmatch(host_ip) is not None
 
 
@@ -75,7 +75,7 @@ class PortIndex:
 
 
 class ClusterPorts:
-    """The published ports of services. Two in host mode do not exclude each other: they may be on different nodes."""
+    """The published ports of all services. Two host-mode ports never conflict here: they can use different nodes."""
 
     def __init__(self) -> None:
         self._ingress, self._host = PortIndex(), PortIndex()
@@ -92,7 +92,7 @@ class ClusterPorts:
             self._index_of(port).discard(host_port_of(port), owner)
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
-        """Returns an owner whose ports exclude this one, or an empty string."""
+        """Returns the owner of a conflicting port, or an empty string."""
         indexes = (self._ingress,) if port.mode == PUBLISH_MODE_HOST else (self._ingress, self._host)
         return next((owner for index in indexes for owner in index.clashes(host_port_of(port)) if owner != besides), "")
 

@@ -1,1 +1,1 @@
-"""Conventions that all processes share: logging, durable files and batching."""
+"""Helpers that all processes share, such as logging, durable files and batching."""

@@ -1,4 +1,4 @@
-"""Splits what is written or sent into batches of bounded size."""
+"""Splits items into batches of limited size."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar

@@ -1,8 +1,9 @@
-"""Structured log lines over the standard library's logging: an event and its key-values.
+"""Structured logging on top of the standard library. Each line has an event name and key-value fields.
 
-    2026-11-23T19:30:01.123Z INFO scheduler task assigned: task=k3f… node=n1… service=shop_web
+    2026-11-23T19:30:01.123Z INFO scheduler task.assigned: task=k3f… node=n1… service=shop_web
 
-Info tells the story of the cluster, debug the story of a task. Never a secret, a token or an environment's value.
+Use info for what happens in the cluster and debug for the details of a task. Never log a secret, a token or the value
+of an environment variable.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def _format_value(value: object) -> str:
 
 
 class _LineFormatter(logging.Formatter):
-    """One line an event; times in UTC with milliseconds."""
+    """A formatter that writes one line per event, with a UTC timestamp in milliseconds."""
 
     def format(self, record: logging.LogRecord) -> str:
         stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
@@ -56,7 +57,7 @@ def _stderr_is_journal() -> bool:
 
 
 class Log:
-    """Writes events of one component, with values that are bound to all of them."""
+    """A component's logger, with fields that are added to every event."""
 
     __slots__ = ("_bound", "_logger")
 
@@ -65,7 +66,7 @@ class Log:
         self._bound = bound
 
     def bind(self, **values: object) -> Log:
-        """The same log with further values bound: `log.bind(node=node_id)`."""
+        """Returns a logger with additional fields, as in `log.bind(node=node_id)`."""
         return Log(self._logger, {**self._bound, **values})
 
     def _write(self, level: int, event: str, values: dict[str, object], error: BaseException | None = None) -> None:
@@ -77,37 +78,37 @@ class Log:
         self._logger.log(level, "%s", f"{event}: {pairs}" if pairs else event, exc_info=error)
 
     def debug(self, event: str, **values: object) -> None:
-        """For those who look into one task."""
+        """Logs a detail that helps with debugging."""
         self._write(logging.DEBUG, event, values)
 
     def info(self, event: str, **values: object) -> None:
-        """What an operator reads to know what the cluster did."""
+        """Logs a normal event that is of interest to operators."""
         self._write(logging.INFO, event, values)
 
     def warning(self, event: str, **values: object) -> None:
-        """Something is not as it should be, and orch goes on."""
+        """Logs a problem that orch can tolerate."""
         self._write(logging.WARNING, event, values)
 
     def error(self, event: str, **values: object) -> None:
-        """Something failed that people must look at."""
+        """Logs a failure that needs an operator's attention."""
         self._write(logging.ERROR, event, values)
 
     def exception(self, event: str, cause: BaseException, **values: object) -> None:
-        """An unexpected exception, with its traceback."""
+        """Logs an unexpected exception with its traceback."""
         self._write(logging.ERROR, event, values, cause)
 
 
 def get(component: str) -> Log:
-    """The log of a component: "scheduler", "dispatcher"."""
+    """Returns the logger of a component, such as "scheduler"."""
     return Log(logging.getLogger(f"{ROOT}.{component}"), {})
 
 
 def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
-    """Sends orch's events to a stream (standard error by default); others' warnings too. Once a process.
+    """Sets up logging of orch's events and of warnings from libraries. Call it once per process.
 
     Args:
         level: debug, info, warning or error.
-        stream: where to.
+        stream: the destination; standard error by default.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_JournalFormatter() if stream is None and _stderr_is_journal() else _LineFormatter())

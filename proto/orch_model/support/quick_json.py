@@ -1,7 +1,7 @@
-"""JSON for those who cannot wait: the half of the standard library's `json` that is written in C.
+"""JSON with a short import time, using only the C accelerator of the standard `json` module.
 
-The other half imports `re`, which takes a third of the time of a short command. Whatever the quick half does not do,
-because this Python has none, or a value or text is not as it should be, the whole module does, or refuses.
+Importing `json` also imports `re`, which takes a third of a short command's run time. These functions fall back to
+`json` if the accelerator is missing or rejects the input.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class _Wish:
-    """What `json.JSONDecoder` tells its scanner by default."""
+    """The default options that `json.JSONDecoder` passes to its scanner."""
 
     strict = True
     object_hook = object_pairs_hook = array_hook = None
@@ -20,16 +20,15 @@ class _Wish:
 
 
 def dumps(value: object) -> bytes:
-    """The shortest JSON of a value, in ASCII.
+    """Encodes a value as compact ASCII JSON.
 
     Raises:
-        TypeError, ValueError: it has none.
+        TypeError, ValueError: the value cannot be encoded.
     """
     try:
         from _json import encode_basestring_ascii, make_encoder  # noqa: PLC0415 -- not every Python has it
 
-        # No marks against circles, no other kinds of values, no indentation; the separators; not sorted, nothing
-        # skipped, no NaN.
+        # Arguments: markers, default, encoder, indent, the two separators, sort_keys, skipkeys, allow_nan.
         encode: Any = make_encoder(None, None, encode_basestring_ascii, None, ":", ",", False, False, False)  # type: ignore[arg-type]  # noqa: FBT003
         return "".join(encode(value, 0)).encode("ascii")
     except Exception:
@@ -39,10 +38,10 @@ def dumps(value: object) -> bytes:
 
 
 def loads(content: bytes) -> Any:
-    """The value of JSON.
+    """Decodes JSON.
 
     Raises:
-        ValueError, RecursionError: it is none.
+        ValueError, RecursionError: the content is invalid or nested too deeply.
     """
     try:
         from _json import make_scanner  # noqa: PLC0415 -- not every Python has it

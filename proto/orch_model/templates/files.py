@@ -1,6 +1,6 @@
-"""Placeholders in the contents of configs and secrets (`template_driver: golang`), which managers check and nodes fill.
+"""Templated configs and secrets (`template_driver: golang`). Managers validate them and nodes render them.
 
-`go_template` describes the language. A template may refer to ``{{.Service.Name}}`` and its kin,
+`go_template` describes the language. A template may use fields such as ``{{.Service.Name}}``, as well as
 ``{{index .Service.Labels "name"}}``, ``{{env "NAME"}}``, ``{{secret "file"}}`` and ``{{config "file"}}``.
 """
 
@@ -17,7 +17,7 @@ _TEMPLATES: Final = Templates(FACTS, ("env", "secret", "config"))
 
 
 def fill(text: str, value_of: Callable[[str, str], str]) -> str:
-    """Replace each placeholder by `value_of(kind, name)`; kind is fact, label, env, secret or config.
+    """Replaces each placeholder with `value_of(kind, name)`, where kind is fact, label, env, secret or config.
 
     Raises:
         TemplateError: an action is invalid or unsupported.
@@ -26,11 +26,11 @@ def fill(text: str, value_of: Callable[[str, str], str]) -> str:
 
 
 def template_problem(data: bytes) -> str:
-    """Why nodes could not fill the contents; empty if they can."""
+    """Returns why the data is not a valid template, or an empty string."""
     try:
         fill(data.decode(), lambda _kind, _name: "")
     except UnicodeDecodeError:
-        return "a template has to be text in UTF-8"
+        return "a template must be UTF-8 text"
     except TemplateError as error:
-        return f"the template has {error}, which is no placeholder that orch knows"
+        return f"the template contains {error}, which is not a supported placeholder"
     return ""

@@ -18,7 +18,7 @@ _Value = str | bool
 
 _TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"?|`[^`]*`|[\w.]+|\S""")
 _LABELS: Final = ".Service.Labels"
-#: Per action. Python's recursion limit must not decide, because the result would depend on the caller.
+#: The limit per action. Relying on Python's recursion limit would make the result depend on the caller.
 _PARENTHESES_MAX: Final = 64
 
 

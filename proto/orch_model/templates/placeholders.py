@@ -1,7 +1,7 @@
-"""Placeholders in hostnames, environment values and mounts: ``{{.Task.Slot}}`` and its kin.
+"""Placeholders such as ``{{.Task.Slot}}`` in host names, environment values and mounts.
 
-The names are Swarm's (docker's documentation of ``service create``, "Create services using templates"). Anything else
-in double braces is left as it is, since it may be meant for the program itself.
+The names follow Swarm (``docker service create``, "Create services using templates"). Any other text in double braces
+is left unchanged, since it may be meant for the program itself.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.specs_pb2 import ServiceSpec
 
-#: What a placeholder may name, after its dot.
+#: The fields that placeholders can use, without the leading dot.
 FACTS: Final = frozenset(
     {
         "Node.ID",
@@ -40,7 +40,7 @@ _LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What a template may say about the node."""
+    """The node fields that are available to templates."""
 
     id: str
     hostname: str
@@ -49,23 +49,23 @@ class NodeFacts:
 
     @staticmethod
     def of(node: objects.Node) -> NodeFacts:
-        """As the node says of itself."""
+        """Reads the fields from a node's description."""
         platform = node.description.platform
         return NodeFacts(node.id, node.description.hostname, platform.os, platform.architecture)
 
 
 def has_placeholder(text: str) -> bool:
-    """True when nodes fill something in."""
+    """Returns whether the text contains a placeholder."""
     return fill_in(text, "") != text
 
 
 def fill_in(text: str, value: str) -> str:
-    """The text with the same value for every placeholder."""
+    """Replaces every placeholder with the same value."""
     return _fill(text, lambda _kind, _name: value)
 
 
 def _render(text: str, lookup: Lookup) -> str | None:
-    """Renders text that uses our facts and is a valid template as a whole. Returns None for any other text."""
+    """Renders text that uses orch's fields and is a valid template as a whole. Returns None for any other text."""
     try:
         return Templates(FACTS).render(text, lookup) if _OURS.search(text) else None
     except TemplateError:
@@ -81,9 +81,9 @@ def _fill(text: str, lookup: Lookup) -> str:
 
 
 def first_unknown_placeholder(text: str) -> str:
-    """The first placeholder in ``text`` that means a fact and names none; empty if there is none.
+    """Returns the first invalid Node, Service or Task placeholder in ``text``, or an empty string.
 
-    Other words in double braces are the program's own.
+    Other text in double braces belongs to the program and is ignored.
     """
     if _render(text, lambda _kind, _name: "") is not None:
         return ""
@@ -105,17 +105,17 @@ def inserted_label_bytes(spec: ServiceSpec) -> int:
 
 
 def slot_name(task: objects.Task) -> str:
-    """The task's name for people: ``shop_web.1``; the node's id for the slot of a global service."""
+    """Returns the task's display name, such as ``shop_web.1``. Global services use the node ID as the slot."""
     return f"{task.service_name}.{slot_of(task)}"
 
 
 def task_name(task: objects.Task) -> str:
-    """The task's full name as Swarm builds it: ``shop_web.1.<id>``."""
+    """Returns the task's full name in Swarm's format: ``shop_web.1.<id>``."""
     return f"{slot_name(task)}.{task.id}"
 
 
 def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
-    """What placeholders stand for."""
+    """Returns the value of each placeholder field."""
     return {
         "Node.ID": node.id,
         "Node.Hostname": node.hostname,
@@ -130,7 +130,7 @@ def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
 
 
 def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
-    """Replaces the placeholders in ``text`` with the facts of a task and its node."""
+    """Replaces the placeholders in ``text`` with the values for a task and its node."""
     if "{{" not in text:
         return text
     facts = facts_of(task, node)
