@@ -22,16 +22,16 @@ READ_ONLY_CALLS: Final = frozenset(
 
 
 def node_problems(node: Node) -> str:
-    """Why a connected node cannot start tasks. Empty for a disconnected node, whose last report is outdated."""
+    """Returns why a connected node cannot start tasks. A disconnected node's last report is ignored."""
     return ", ".join(node.description.problems) if node.status.state == NodeState.NODE_STATE_READY else ""
 
 
 def node_status(node: Node) -> str:
-    """One of `NODE_STATUSES`, such as ``ready``, ``unhealthy`` or ``down``."""
+    """Returns one of `NODE_STATUSES`, such as ``ready``, ``unhealthy`` or ``down``."""
     return _UNHEALTHY if node_problems(node) else _STATE_NAMES[node.status.state]
 
 
 def call_timeout_s(call: NodeCall) -> float:
-    """The time for one node's answer."""
+    """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
     is_slow = call.WhichOneof("call") in _OF_DISKS
     return (defaults.DISK_CALL_TIMEOUT_MS if is_slow else defaults.NODE_CALL_TIMEOUT_MS) / 1000

@@ -8,24 +8,24 @@ from orch_proto import defaults
 
 
 def data_path_ports(port: int) -> tuple[int, int]:
-    """The port for plain traffic (VXLAN), and the next one for encrypted (WireGuard). 0 stands for the default."""
+    """Returns the VXLAN port and the WireGuard port that follows it. 0 selects the default."""
     plain = port or defaults.DATA_PATH_PORT
     return plain, plain + 1
 
 
 def port_problem(port: int) -> str:
-    """Why a data-path port cannot be chosen; empty when it can. 0 stands for the default."""
+    """Returns why a data-path port is invalid, or an empty string. 0 selects the default."""
     first, last = defaults.DATA_PATH_PORT_FIRST, defaults.DATA_PATH_PORT_LAST
     if port and not first <= port <= last:
-        return f"the data-path port is {port}: {first} to {last} are possible"
+        return f"the data-path port is {port}: it must be in the range {first} to {last}"
     first, last = defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST
     if first <= port + 1 and port <= last:
-        return f"the data-path port is {port}: {first} to {last} are given to services that name no port of their own"
+        return f"the data-path port is {port}: {first} to {last} are reserved for dynamic published ports"
     return ""
 
 
 def by_family(addresses: Iterable[str]) -> tuple[str, str]:
-    """The first IPv4 and the first IPv6 address, without prefix length; empty for what there is not."""
+    """Returns the first IPv4 and the first IPv6 address without their prefix lengths. Either may be empty."""
     found = {False: "", True: ""}
     for address in addresses:
         bare = address.partition("/")[0]

@@ -1,7 +1,7 @@
-"""Names and passwords for registries, as docker, podman and their login commands keep them on this machine.
+"""Reads the registry credentials that `docker login` and compatible tools store on this machine.
 
-Read anew at each use: `$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`; entries of `auths`, and helpers
-(`credHelpers`, `credsStore`), which are programs called docker-credential-NAME.
+Every lookup reads `$DOCKER_CONFIG/config.json`, by default `~/.docker/config.json`. It supports `auths` entries and
+credential helpers (`credHelpers`, `credsStore`), which are programs named docker-credential-NAME.
 """
 
 import base64
@@ -20,19 +20,19 @@ from orch_model.registries import DEFAULT_REGISTRY
 _FILE_BYTES = 1024 * 1024
 _HELPER_NAME = re.compile(r"[A-Za-z0-9._-]+\Z")
 _HELPER_TIMEOUT_S = 20.0
-#: Under which name docker keeps its own hub's.
+#: The key under which Docker stores the credentials for Docker Hub.
 _HUB_KEY = "https://index.docker.io/v1/"
-#: A helper gives this name with a token that is exchanged for others.
+#: A helper returns this user name when the secret is an identity token.
 _TOKEN_USER = "<token>"  # noqa: S105 -- a name, no secret
 
 
 class DockerConfigError(Exception):
-    """Raised when the file, or the helper that it names, cannot be used; the message says why and what to do."""
+    """The configuration file or its credential helper is unusable. The message says why and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Of one registry. Either a name and a password, or a token that is exchanged for others."""
+    """The credentials for one registry: a user name and password, or an identity token."""
 
     username: str = ""
     password: str = field(default="", repr=False)
@@ -40,10 +40,10 @@ class Credentials:
 
 
 def find(registry: str, path: Path | None = None) -> Credentials | None:
-    """What this machine has for a registry; None: nothing.
+    """Returns the stored credentials for a registry, or None if there are none.
 
     Raises:
-        DockerConfigError: the file, or the helper it names, is unusable.
+        DockerConfigError: the configuration file or its credential helper is unusable.
     """
     path = path or Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     try:
@@ -52,9 +52,9 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
-        raise DockerConfigError(f"cannot use {path}: {error}; mend it, or log in again") from error
+        raise DockerConfigError(f"cannot use {path}: {error}; fix it, or log in again") from error
     if not isinstance(document, dict):
-        raise DockerConfigError(f"cannot use {path}: it is not a table; log in again")
+        raise DockerConfigError(f"cannot use {path}: it is not a JSON object; log in again")
     key = _HUB_KEY if registry == DEFAULT_REGISTRY else registry
     helper = _table(document, "credHelpers").get(key) or document.get("credsStore")
     if helper and (found := _from_helper(str(helper), key)):
@@ -86,7 +86,7 @@ def _from_entry(path: Path, registry: str, entry: Mapping[str, Any]) -> Credenti
 def _from_helper(name: str, key: str) -> Credentials | None:
     program = f"docker-credential-{name}"
     if not _HELPER_NAME.match(name):
-        raise DockerConfigError(f"will not run the credential helper {program!r}: that is no name of a program")
+        raise DockerConfigError(f"cannot run the credential helper {program!r}: it is not a valid program name")
     try:
         done = subprocess.run(
             [program, "get"], input=key.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False
@@ -94,10 +94,10 @@ def _from_helper(name: str, key: str) -> Credentials | None:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise DockerConfigError(f"cannot run the credential helper {program}: {error}; install or remove it") from error
     if done.returncode != 0:
-        return None  # helpers say so of registries they do not know
+        return None  # helpers fail for unknown registries
     try:
         answer = json.loads(done.stdout[:_FILE_BYTES])
         username, secret = str(answer["Username"]), str(answer["Secret"])
     except (ValueError, KeyError, TypeError):
-        raise DockerConfigError(f"the credential helper {program} answered nothing usable; look after it") from None
+        raise DockerConfigError(f"the credential helper {program} returned invalid output; fix or remove it") from None
     return Credentials(identity_token=secret) if username == _TOKEN_USER else Credentials(username, secret)

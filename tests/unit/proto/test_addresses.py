@@ -1,4 +1,4 @@
-"""How addresses of managers are read and written."""
+"""Parsing and formatting of manager addresses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from orch_rpc.errors import InvalidArgument
     ],
 )
 def test_what_people_write_is_understood(text: str, expected: Address) -> None:
-    """Hosts, names and both families are read, with the default port where none is named."""
+    """Host names, IPv4 and IPv6 addresses are parsed, and the port has a default."""
     assert parse_address(text) == expected
 
 
@@ -46,25 +46,25 @@ def test_what_people_write_is_understood(text: str, expected: Address) -> None:
     ],
 )
 def test_what_is_no_address_is_refused(text: str) -> None:
-    """A mistyped address is an error that shows the form, not a connection that never comes."""
+    """A mistyped address fails immediately with an error that shows the expected form."""
     with pytest.raises(InvalidArgument, match="HOST:PORT"):
         parse_address(text)
 
 
 @given(st.ip_addresses(), st.integers(1, 65534))
 def test_what_is_written_is_read_again(host: object, port: int) -> None:
-    """An address survives being written down."""
+    """Parsing a formatted address returns the original."""
     address = Address(str(host), port)
     assert parse_address(str(address)) == address
 
 
 def test_joining_has_a_port_of_its_own() -> None:
-    """Who has no certificate asks one port further up."""
+    """The join port is the manager port plus one."""
     assert str(parse_address("10.0.0.5").for_joining) == "10.0.0.5:2378"
 
 
 def test_an_address_that_means_any_is_known() -> None:
-    """0.0.0.0 and :: are recognised, so that nobody advertises them."""
+    """0.0.0.0 and :: are recognised, so that they are never advertised."""
     assert parse_address("0.0.0.0").is_unspecified
     assert parse_address("::").is_unspecified
     assert not parse_address("10.0.0.1").is_unspecified

@@ -1,4 +1,4 @@
-"""The page of defaults says what the table says."""
+"""The generated page of defaults matches the table."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_the_page_is_fresh() -> None:
 
 
 def test_every_entry_is_on_the_page_once() -> None:
-    """No default or limit is missing from the page, and no name stands twice in one group."""
+    """Every setting is on the page, and names are unique within a group."""
     assert len({(entry.group, entry.name) for entry in TABLE}) == len(TABLE)
     text = page()
     for entry in TABLE:
@@ -39,10 +39,10 @@ def test_every_entry_is_on_the_page_once() -> None:
     ],
 )
 def test_values_are_shown_in_peoples_units(value: int | str, unit: Unit, shown: str) -> None:
-    """Milliseconds, bytes and billionths of a CPU are shown in the unit in which a person would say them."""
+    """Durations, sizes and CPU amounts are formatted in readable units."""
     assert shown_value(Setting("g", "n", value, unit, "default", "r")) == shown
 
 
 def test_every_reason_is_given() -> None:
-    """No default stands without saying why it is what it is."""
+    """Every setting has a rationale."""
     assert all(entry.reason for entry in TABLE)

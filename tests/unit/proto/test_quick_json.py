@@ -1,4 +1,4 @@
-"""The quick half of JSON against the whole module."""
+"""Compares `quick_json` with the standard `json` module."""
 
 import json
 
@@ -17,7 +17,7 @@ VALUES = st.recursive(
 
 @given(VALUES)
 def test_values_come_back_and_read_as_by_the_module(value: object) -> None:
-    """What one half writes the other reads, both ways."""
+    """Encoding matches the standard module, and both decode the result to the original value."""
     written = quick_json.dumps(value)
     assert written == json.dumps(value, separators=(",", ":")).encode()
     assert quick_json.loads(written) == json.loads(written) == value
@@ -25,7 +25,7 @@ def test_values_come_back_and_read_as_by_the_module(value: object) -> None:
 
 @given(st.binary() | st.text().map(str.encode) | VALUES.map(lambda value: json.dumps(value, indent=1).encode()))
 def test_any_bytes_are_read_as_by_the_module(content: bytes) -> None:
-    """What is JSON for the module is the same value here, and the rest is the same error."""
+    """Any input gives the same value or the same error as the standard module."""
     try:
         wanted = json.loads(content)
     except ValueError as error:
@@ -36,7 +36,7 @@ def test_any_bytes_are_read_as_by_the_module(content: bytes) -> None:
 
 
 def test_what_has_no_json_is_refused() -> None:
-    """Objects, circles and numbers that are none are errors, not text that nobody can read."""
+    """Arbitrary objects, circular references and NaN raise an error."""
     circle: list[object] = []
     circle.append(circle)
     for value, error in ((object(), TypeError), (circle, ValueError), (float("nan"), ValueError)):
@@ -45,6 +45,6 @@ def test_what_has_no_json_is_refused() -> None:
 
 
 def test_nothing_nests_without_end() -> None:
-    """A stranger's brackets are an error that the caller knows."""
+    """Excessive nesting raises the documented RecursionError."""
     with pytest.raises(RecursionError):
         quick_json.loads(b"[" * 200_000)

@@ -1,4 +1,4 @@
-"""Every service of the contract, answered with empty messages: what reaches a handler was admitted."""
+"""Stub implementations of all gRPC services. Any call that passes authorization gets an empty response."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FILES = (ca_pb2, control_pb2, daemon_pb2, dispatcher_pb2, raft_pb2)
 
 
 def methods() -> dict[str, MethodDescriptor]:
-    """Every method of every service of orch.v1, by the path that gRPC calls it by."""
+    """Returns all methods of orch.v1, keyed by their gRPC path."""
     return {
         f"/{service.full_name}/{method.name}": method
         for file in _FILES
@@ -25,7 +25,7 @@ def methods() -> dict[str, MethodDescriptor]:
 
 
 class EmptyAnswers(grpc.GenericRpcHandler):
-    """Serves all of them."""
+    """A handler that responds to every method with an empty message."""
 
     def __init__(self) -> None:
         self._methods = methods()
@@ -59,10 +59,10 @@ class EmptyAnswers(grpc.GenericRpcHandler):
 
 
 async def call(channel: grpc.aio.Channel, path: str, request: Any = None, metadata: Any = ()) -> Any:
-    """Calls a method with one request; its first answer.
+    """Calls a method with one request and returns the first response.
 
     Raises:
-        grpc.aio.AioRpcError: the call was refused.
+        grpc.aio.AioRpcError: the call was rejected.
     """
     method = methods()[path]
     options: dict[str, Any] = {
@@ -74,7 +74,7 @@ async def call(channel: grpc.aio.Channel, path: str, request: Any = None, metada
     async def requests() -> AsyncIterator[Any]:
         yield message
 
-    # A busy machine now and then breaks off a connection while it is made: another is made then.
+    # Connection attempts occasionally fail on a busy machine; wait_for_ready retries them.
     how: dict[str, Any] = {"timeout": 10, "metadata": metadata, "wait_for_ready": True}
     kind = (method.client_streaming, method.server_streaming)
     if kind == (False, False):

@@ -1,4 +1,4 @@
-"""A real manager process that listens on TLS, and everything that its root can issue."""
+"""Runs a real manager process with TLS, and issues certificates from its root CA."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _START_WAIT_S = 25.0
 
 
 def _founding(trust: ClusterTrust, address: Address) -> StoreChanges:
-    """What orchd writes for a new cluster."""
+    """Returns the initial state that orchd writes for a new cluster."""
     cluster = Cluster(id=CLUSTER_ID, root_ca=trust.root_ca)
     cluster.spec.annotations.name = "default"
     node = Node(id=FOUNDER, role=NodeRole.NODE_ROLE_MANAGER, certificate=trust.node_certificate)
@@ -63,7 +63,7 @@ class RealManager:
         self.socket = folder / "manager.sock"
         self.trust = bootstrap_trust(CLUSTER_ID, FOUNDER, now_unix_ms=now_unix_ms())
         root = Authority(self.trust.root_ca.certificate_pem, self.trust.root_ca.key_pem)
-        #: Issues what the cluster's own root would.
+        #: Issues certificates with the manager's root CA.
         self.cluster = TestCluster(CLUSTER_ID, root)
         self.identities = IdentityStore(folder)
         self.log = folder / "log"
@@ -94,18 +94,16 @@ class RealManager:
             self._process.send_signal(signal.SIGKILL)
             await self._process.wait()
 
-    # ---- speaking with it ----------------------------------------------------------------------------
-
     @asynccontextmanager
     async def as_local(self) -> Any:
-        """The authority's and the control API's stubs over the unix socket."""
+        """Yields the CA and Control stubs, connected over the Unix socket."""
         async with unix_channel(self.socket) as channel:
             with rpc_errors("call"):
                 yield CAStub(channel), ControlStub(channel)
 
     @asynccontextmanager
     async def as_identity(self, identity: Identity) -> Any:
-        """The same over TLS with a certificate."""
+        """Yields the CA and Control stubs, connected over TLS with the given identity."""
         async with manager_channel(self.address, identity) as channel:
             with rpc_errors("call"):
                 yield CAStub(channel), ControlStub(channel)

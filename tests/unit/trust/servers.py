@@ -1,4 +1,4 @@
-"""Real TLS servers on loopback, with a cluster's certificates, for the tests of trust."""
+"""Test certificates and real TLS servers on loopback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def now_unix_ms() -> int:
 
 
 class TestCluster:
-    """A root, and identities that it issued."""
+    """A root CA that issues test identities."""
 
     __test__ = False
 
@@ -75,7 +75,7 @@ def store_with(folder: Path, identity: Identity) -> IdentityStore:
 async def serving(
     source: IdentitySource, *handlers: Any, joining: bool = False, interceptors: Any = ()
 ) -> AsyncIterator[str]:
-    """A server with some servicers (functions that add them); its address."""
+    """Runs a TLS server and yields its address. Each handler is a function that adds a servicer."""
     server = servers.new_server(interceptors=interceptors)
     for add in handlers:
         add(server)

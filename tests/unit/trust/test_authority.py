@@ -1,4 +1,4 @@
-"""The cluster's authority in a real manager over real TLS: joining, renewing, refusing, and a change of the root."""
+"""The certificate authority of a real manager: joining, renewal, revocation and root CA rotation."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ async def nodes(manager: RealManager) -> dict[str, control.Object]:
 
 
 async def attach(identity: Identity, manager: RealManager, node_id: str) -> ManagerMessage:
-    """The first answer to an agent that says it is a node.
+    """Opens an agent session as the given node and returns the first response.
 
-    Repeated like an agent's own: grpc says INTERNAL when a call was refused before its first message had left.
+    It retries like a real agent, because gRPC reports INTERNAL if a call is denied before its first message is sent.
     """
     for _ in range(10):
         with contextlib.suppress(Internal):
@@ -76,7 +76,7 @@ async def attach_once(identity: Identity, manager: RealManager, node_id: str) ->
 
 
 def test_a_token_admits_a_node_in_the_role_that_it_is_for(tmp_path: Path) -> None:
-    """The worker's token makes a worker, the manager's a manager; the node's object is there, and no secret is told."""
+    """Each token creates a node with its role, and the token's secret is never logged."""
 
     async def story(manager: RealManager) -> None:
         tokens = await manager.tokens()
@@ -97,7 +97,7 @@ def test_a_token_admits_a_node_in_the_role_that_it_is_for(tmp_path: Path) -> Non
 
 
 def test_a_call_to_join_that_is_repeated_makes_one_node(tmp_path: Path) -> None:
-    """A joiner whose answer was lost asks again with the same request, and gets the same node."""
+    """Retrying a join request after a lost response returns the same node."""
 
     async def story(manager: RealManager) -> None:
         token = (await manager.tokens()).worker
@@ -115,7 +115,7 @@ def test_a_call_to_join_that_is_repeated_makes_one_node(tmp_path: Path) -> None:
 
 
 def test_a_rotated_token_admits_nobody(tmp_path: Path) -> None:
-    """After a rotation the old token is refused in words, the new one admits, and the other role's token stays."""
+    """Rotation replaces one role's token and keeps the other. The error for the old token explains this."""
 
     async def story(manager: RealManager) -> None:
         before = await manager.tokens()
@@ -132,7 +132,7 @@ def test_a_rotated_token_admits_nobody(tmp_path: Path) -> None:
 
 
 def test_a_token_of_another_cluster_is_never_shown_to_this_one(tmp_path: Path) -> None:
-    """The joiner compares the root with the token's digest before it says the secret, and names the cause."""
+    """A joining node verifies the root against the token's digest before it sends the secret."""
 
     async def story(manager: RealManager) -> None:
         foreign = RealManager(tmp_path / "foreign").trust.worker_token
@@ -144,7 +144,7 @@ def test_a_token_of_another_cluster_is_never_shown_to_this_one(tmp_path: Path) -
 
 
 def test_the_port_for_joining_answers_nothing_else(tmp_path: Path) -> None:
-    """Without a certificate nobody can ask for anything but the root and, with a token, a certificate."""
+    """An anonymous caller can only fetch the root and, with a token, request a certificate."""
 
     async def story(manager: RealManager) -> None:
         async with joining_channel(manager.address, manager.cluster.roots_pem) as channel:
@@ -162,22 +162,22 @@ def test_the_port_for_joining_answers_nothing_else(tmp_path: Path) -> None:
 
 
 def test_nobody_joins_where_no_manager_listens() -> None:
-    """A wrong address is told as one, with what to check."""
+    """The error for a wrong address says what to check."""
     manager = RealManager(Path("/nonexistent"))
     with pytest.raises(Unavailable, match=r"Connection refused; check the address and the firewall"):
         asyncio.run(join(manager, manager.trust.worker_token))
 
 
-# ---- what is refused in the handshake --------------------------------------------------------------
+# ---- handshake failures ----------------------------------------------------------------------------
 
 
 def shown(manager: RealManager, *credentials: bytes | None) -> grpc.aio.Channel:
-    """A channel of a client that does not look at its own certificate first."""
+    """Returns a channel that skips the client-side check of its own certificate."""
     return tls._channel(manager.address, grpc.ssl_channel_credentials(*credentials))
 
 
 async def refused(channel: grpc.aio.Channel) -> Unavailable:
-    """Why a client was not let in."""
+    """Makes a call that must fail to connect, and returns the error."""
     async with channel:
         with pytest.raises(Unavailable) as caught, rpc_errors("list the nodes"):
             await ControlStub(channel).List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_NODE), timeout=5)
@@ -186,7 +186,7 @@ async def refused(channel: grpc.aio.Channel) -> Unavailable:
 
 
 def test_certificates_that_do_not_count_are_refused_in_words(tmp_path: Path) -> None:
-    """Without a certificate, with an expired one, or with another cluster's: refused, each with what to do."""
+    """Missing, expired and foreign certificates are rejected with advice."""
 
     async def story(manager: RealManager) -> None:
         closed = (
@@ -209,7 +209,7 @@ def test_certificates_that_do_not_count_are_refused_in_words(tmp_path: Path) -> 
 
 
 def test_a_worker_cannot_pose_as_a_manager(tmp_path: Path) -> None:
-    """A server that shows a worker's certificate is not spoken to, though the cluster's root signed it."""
+    """Clients reject a server with a worker certificate, even though the cluster's root signed it."""
 
     async def story() -> None:
         cluster = TestCluster()
@@ -221,11 +221,11 @@ def test_a_worker_cannot_pose_as_a_manager(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-# ---- what a worker may not -------------------------------------------------------------------------
+# ---- restrictions on workers -----------------------------------------------------------------------
 
 
 def test_a_worker_cannot_speak_for_another_node(tmp_path: Path) -> None:
-    """It cannot attach, open a relay, fetch an image or renew as another, and reads no object and no secret."""
+    """A worker cannot attach, relay, fetch images or query certificates as another node, or read any object."""
 
     async def story(manager: RealManager) -> None:
         tokens = await manager.tokens()
@@ -261,7 +261,7 @@ def test_a_worker_cannot_speak_for_another_node(tmp_path: Path) -> None:
 
 
 def test_no_answer_has_a_key_of_the_cluster(tmp_path: Path) -> None:
-    """The root's key and the tokens' secrets are in no list, object, watch or information, not even an admin's."""
+    """List, Get, Watch and ClusterInfo never reveal the root key or the token secrets, even to an admin."""
 
     async def story(manager: RealManager) -> None:
         async with manager.as_local() as (_, api):
@@ -286,7 +286,7 @@ def test_no_answer_has_a_key_of_the_cluster(tmp_path: Path) -> None:
 
 
 def test_a_renewed_certificate_follows_the_node_s_role(tmp_path: Path) -> None:
-    """A renewal has a fresh key and the same name; a worker cannot ask itself into another role."""
+    """A renewed certificate has a new key, but the same name and role."""
 
     async def story(manager: RealManager) -> None:
         before = (await join(manager, (await manager.tokens()).worker)).identity
@@ -298,7 +298,7 @@ def test_a_renewed_certificate_follows_the_node_s_role(tmp_path: Path) -> None:
 
 
 def test_an_expired_node_joins_again_with_its_id(tmp_path: Path) -> None:
-    """With a token and its old key an expired node gets its id back; with the certificate of another it does not."""
+    """A node keeps its ID with a token and its old key. Presenting another node's certificate is not enough."""
 
     async def story(manager: RealManager) -> None:
         token = (await manager.tokens()).worker
@@ -320,7 +320,7 @@ def test_an_expired_node_joins_again_with_its_id(tmp_path: Path) -> None:
 
 
 def test_a_removed_node_cannot_come_back_with_its_certificate(tmp_path: Path) -> None:
-    """Once removed, a node neither attaches nor renews, though its certificate is valid for weeks."""
+    """A removed node can neither attach nor renew, even though its certificate has not expired."""
 
     async def story(manager: RealManager) -> None:
         identity = (await join(manager, (await manager.tokens()).worker)).identity
@@ -333,7 +333,7 @@ def test_a_removed_node_cannot_come_back_with_its_certificate(tmp_path: Path) ->
                     await api.Remove(request)
                 removed = True
             except FailedPrecondition:
-                # It must be down first, which it is once it was not heard of for long enough.
+                # The node must first miss enough heartbeats to be marked as down.
                 await asyncio.sleep(0.2)
         assert removed
         for work in (attach(identity, manager, identity.name), node_certificates.renew(manager.address, identity)):
@@ -343,11 +343,11 @@ def test_a_removed_node_cannot_come_back_with_its_certificate(tmp_path: Path) ->
     with_manager(tmp_path, story)
 
 
-# ---- a change of the root --------------------------------------------------------------------------
+# ---- root CA rotation ------------------------------------------------------------------------------
 
 
 def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
-    """During a rotation everybody accepts everybody; in the end the old root is forgotten and tokens are new."""
+    """Nodes can connect throughout a rotation. Afterwards, the old root and the old tokens are no longer trusted."""
 
     async def story(manager: RealManager) -> None:
         old_tokens = await manager.tokens()
@@ -359,7 +359,7 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
         assert before is not None
 
         async def ignore(_identity: Identity) -> None:
-            """The worker's role stays."""
+            """Ignores the renewal, since no role changes in this test."""
 
         keepers = {
             name: CertificateRenewer(identities, lambda: (str(manager.address),))
@@ -371,7 +371,7 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
             assert (status.phase, status.nodes_done) == (ca.ROOT_PHASE_RENEWING, 0)
             with pytest.raises(OrchError, match="a rotation is under way"), rpc_errors("rotate"):
                 await authority.RotateRoot(ca.RotateRootRequest())
-        # The worker, which knows only the old root, speaks to a manager with a certificate of the new one, and back.
+        # A worker that trusts only the old root can connect to a manager with a certificate from the new one.
         keepers[FOUNDER].renew_now()
         deadline = time.monotonic() + 30
         while (status := await manager.root_status()).nodes_done < 1:
@@ -391,7 +391,7 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
             for keeper in keepers.values():
                 keeper.renew_now()
             await asyncio.sleep(0.1)
-        # The manager counts what it issued; the node writes it down a moment later.
+        # The manager counts a certificate when it issues it. The node saves it slightly later.
         wanted_roots = certificates.bundle_digest(status.roots_pem)
         while (after := store.load()) is None or certificates.bundle_digest(after.roots_pem) != wanted_roots:
             assert time.monotonic() < deadline, "the worker still trusts the old root"
@@ -412,11 +412,11 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
     with_manager(tmp_path, story)
 
 
-# ---- people ----------------------------------------------------------------------------------------
+# ---- users -----------------------------------------------------------------------------------------
 
 
 def test_people_get_certificates_with_a_role(tmp_path: Path) -> None:
-    """A reader writes nothing; a limited deployer touches its own stacks; wishes that make no sense are refused."""
+    """A reader cannot write, a limited deployer can change only its own stacks, and invalid requests are rejected."""
 
     async def story(manager: RealManager) -> None:
         async def user(name: str, **wishes: object) -> Identity:

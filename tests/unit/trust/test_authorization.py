@@ -1,4 +1,4 @@
-"""Who may call what, over real mutually authenticated connections."""
+"""Authorization over real mutual TLS connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from unit.trust.servers import TestCluster, serving, store_with
 
 
 class Bench:
-    """A server of the whole contract, and callers of every kind."""
+    """A server with stubs for all services, and callers of every kind."""
 
     def __init__(self, folder: Path) -> None:
         self.cluster = TestCluster()
@@ -65,7 +65,7 @@ class Bench:
         )
 
     async def tried(self, who: Callers | Identity, path: str, request: Any = None, metadata: Any = ()) -> str:
-        """How a call ends: OK, or the code of the refusal."""
+        """Makes a call and returns the name of its status code."""
         try:
             await self.call(who, path, request, metadata)
         except OrchError as error:
@@ -107,13 +107,13 @@ def with_bench(folder: Path, story: Callable[[Bench], Awaitable[None]]) -> None:
 
 
 def test_every_method_of_the_contract_is_in_the_table() -> None:
-    """No method is forgotten, and none stands in the table that does not exist."""
+    """The access table lists exactly the methods that the protocol defines."""
     ours = {path for path in RULES if path.startswith("/orch.v1.")}
     assert ours == set(contract.methods())
 
 
 def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path) -> None:
-    """Over TLS and the unix socket, every method answers those whom the table names, and refuses all others."""
+    """Over TLS and the Unix socket, every method allows the callers in the table and denies all others."""
 
     async def story(bench: Bench) -> None:
         for path in contract.methods():
@@ -148,12 +148,12 @@ def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path
     ],
 )
 def test_the_table_itself_gives_nobody_too_much(path: str, who: Callers) -> None:
-    """A worker reads no object, a reader writes nothing, a deployer hands out no rights, only managers speak Raft."""
+    """Workers cannot read objects, readers cannot write, deployers cannot grant access, and only managers use Raft."""
     assert not who & RULES[path].callers
 
 
 def test_what_is_in_the_request_can_narrow_the_circle(tmp_path: Path) -> None:
-    """A deployer may change services and secrets but no node and no cluster; a reader may ask nodes, change nothing."""
+    """A deployer may update services but not nodes. A reader may query nodes but not change them."""
 
     async def story(bench: Bench) -> None:
         def update(kind: ObjectKind.ValueType) -> control.UpdateRequest:
@@ -174,7 +174,7 @@ def test_what_is_in_the_request_can_narrow_the_circle(tmp_path: Path) -> None:
 
 
 def test_a_refusal_says_who_asked_and_who_may(tmp_path: Path) -> None:
-    """The message names the caller with its role, the method, and those who may."""
+    """A denial names the caller, its role, the method and the allowed callers."""
 
     async def story(bench: Bench) -> None:
         with pytest.raises(PermissionDenied) as caught:
@@ -188,7 +188,7 @@ def test_a_refusal_says_who_asked_and_who_may(tmp_path: Path) -> None:
 
 
 def test_a_removed_node_is_refused_whatever_it_asks(tmp_path: Path) -> None:
-    """The certificate of a node that was removed opens nothing, though it has not expired."""
+    """Removing a node revokes its certificate."""
 
     async def story(bench: Bench) -> None:
         assert await bench.tried(Callers.WORKER, "/orch.v1.Dispatcher/Attach") == "OK"
@@ -200,7 +200,7 @@ def test_a_removed_node_is_refused_whatever_it_asks(tmp_path: Path) -> None:
 
 
 def test_a_demoted_manager_speaks_for_nobody_any_more(tmp_path: Path) -> None:
-    """The manager's certificate of a node that is a worker by now reads nothing and forwards nothing."""
+    """A demoted node can no longer read or forward calls with its old manager certificate."""
 
     async def story(bench: Bench) -> None:
         bench.demoted.add("manager2")
@@ -213,7 +213,7 @@ def test_a_demoted_manager_speaks_for_nobody_any_more(tmp_path: Path) -> None:
 
 
 def test_a_certificate_for_another_cluster_is_refused_even_of_the_same_root(tmp_path: Path) -> None:
-    """The cluster that a certificate names counts, not only who signed it."""
+    """The cluster ID in a certificate is checked in addition to its signature."""
 
     async def story(bench: Bench) -> None:
         twin = TestCluster("cluster2", bench.cluster.authority).worker()
@@ -227,13 +227,13 @@ def test_a_certificate_for_another_cluster_is_refused_even_of_the_same_root(tmp_
 
 
 def named(**changes: Any) -> Any:
-    """The metadata of a call that is forwarded for somebody."""
+    """Returns the metadata of a call forwarded for a reader, with some fields overridden."""
     ((_, value),) = Caller(CallerKind.USER, "rita", "cluster1", UserRole.READ).to_metadata()
     return ((FORWARDED_CALLER_KEY, json.dumps({**json.loads(value), **changes}).encode()),)
 
 
 def test_a_forwarded_call_is_judged_by_its_original_caller(tmp_path: Path) -> None:
-    """A reader's write stays refused when a manager passes it on; a local admin's is admitted, and both are audited."""
+    """A forwarded write is denied for a reader and allowed for a local admin. Both are audited."""
 
     async def story(bench: Bench) -> None:
         path = "/orch.v1.Control/ApplyStack"
@@ -249,7 +249,7 @@ def test_a_forwarded_call_is_judged_by_its_original_caller(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("who", [Callers.WORKER, Callers.ADMIN, Callers.LOCAL])
 def test_nobody_but_a_manager_speaks_for_others(tmp_path: Path, who: Callers) -> None:
-    """Whoever else names another caller is refused, an admin and the local socket as well."""
+    """Forwarding metadata from anyone but a manager is denied, even from an admin or the local socket."""
 
     async def story(bench: Bench) -> None:
         metadata = LOCAL.to_metadata()
@@ -272,7 +272,7 @@ def test_nobody_but_a_manager_speaks_for_others(tmp_path: Path, who: Callers) ->
     ],
 )
 def test_a_caller_that_is_named_wrongly_is_nobody(tmp_path: Path, metadata: Any) -> None:
-    """A forwarded call whose caller cannot be read is refused; it never falls back to the manager's own rights."""
+    """Invalid forwarding metadata denies the call. It never falls back to the manager's own permissions."""
 
     async def story(bench: Bench) -> None:
         assert await bench.tried(Callers.MANAGER, "/orch.v1.Control/List", metadata=metadata) == "PERMISSION_DENIED"
@@ -298,7 +298,7 @@ def test_a_limited_deployer_is_asked_about_for_every_call(tmp_path: Path) -> Non
 
 
 def test_every_write_and_every_refusal_leaves_one_audit_line(tmp_path: Path) -> None:
-    """Caller, method, object and outcome are told; reads leave nothing, and no secret or token is in any line."""
+    """Audit entries have the caller, method, object and outcome, but no secrets. Allowed reads are not audited."""
 
     async def story(bench: Bench) -> None:
         spec = control.Spec()

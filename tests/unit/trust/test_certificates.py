@@ -1,4 +1,4 @@
-"""Certificates, tokens and identities: what they bind, and what they refuse."""
+"""Certificates, join tokens and stored identities."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from unit.trust.servers import DAY_MS, TestCluster, now_unix_ms, store_with
 
 
 def test_a_certificate_says_who_its_holder_is() -> None:
-    """Name, role, cluster and limit come back from a certificate as they went in."""
+    """A certificate preserves the name, role, cluster and stack prefix of its subject."""
     cluster = TestCluster()
     identity = cluster.user("alice@example", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
     assert identity.facts.subject == Subject("alice@example", CertificateRole.USER_DEPLOY, "cluster1", "shop-")
@@ -31,7 +31,7 @@ def test_a_certificate_says_who_its_holder_is() -> None:
 
 
 def test_a_certificate_begins_an_hour_ago_and_ends_when_it_should() -> None:
-    """A host whose clock lags an hour accepts a fresh certificate, and none outlives its root."""
+    """A certificate is backdated by an hour and never outlives its root."""
     now = now_unix_ms() // 1000 * 1000
     authority = certificates.new_authority("c", now_unix_ms=now, lifetime_ms=10 * DAY_MS)
     request = certificates.new_request(certificates.new_key())
@@ -44,7 +44,7 @@ def test_a_certificate_begins_an_hour_ago_and_ends_when_it_should() -> None:
 
 
 def test_only_a_manager_can_pose_as_a_server_of_the_cluster() -> None:
-    """The name that clients ask for stands in managers' certificates alone."""
+    """Only manager certificates contain the server name that clients verify."""
     cluster = TestCluster()
 
     def names(identity: Identity) -> list[str]:
@@ -57,7 +57,7 @@ def test_only_a_manager_can_pose_as_a_server_of_the_cluster() -> None:
 
 
 def test_a_request_cannot_ask_for_anything() -> None:
-    """What a signing request says besides its key is ignored: a joiner cannot name itself somebody else."""
+    """Only the key of a signing request is used, so a joining node cannot choose its identity."""
     cluster = TestCluster()
     key = certificates.new_key()
     request = certificates.new_request(key, "manager9")
@@ -68,7 +68,7 @@ def test_a_request_cannot_ask_for_anything() -> None:
 
 
 def test_foreign_requests_are_refused_in_words() -> None:
-    """A request with another kind of key, with a broken signature, or that is none, is refused by name."""
+    """Signing requests that are malformed, too large or for an unsupported key each get a specific error."""
     authority = TestCluster().authority
     subject = Subject("n", CertificateRole.WORKER, "c")
 
@@ -91,7 +91,7 @@ def test_foreign_requests_are_refused_in_words() -> None:
 
 @given(st.binary(max_size=300))
 def test_no_bytes_are_more_than_refused(foreign: bytes) -> None:
-    """Whatever a peer sends for a certificate or a token, reading it ends in a refusal and nothing else."""
+    """Parsing arbitrary bytes as a certificate or a token raises only InvalidArgument."""
     with pytest.raises(InvalidArgument):
         certificates.facts(foreign)
     with pytest.raises(InvalidArgument):
@@ -100,13 +100,13 @@ def test_no_bytes_are_more_than_refused(foreign: bytes) -> None:
 
 @given(st.integers(0, 2**256 - 1), st.text("0123456789abcdefghijklmnopqrstuvwxyz", min_size=25, max_size=25))
 def test_tokens_survive_their_own_text(digest: int, secret: str) -> None:
-    """A token read back is the token written, whatever its digest."""
+    """Parsing a formatted token returns the original, for any digest."""
     token = tokens.JoinToken(f"{digest:064x}", secret)
     assert tokens.parse_token(f" {token.to_text()}\n") == token
 
 
 def test_a_token_keeps_its_secret_to_itself() -> None:
-    """Neither a token's representation nor the error about a broken one repeats the secret."""
+    """The secret appears neither in a token's repr nor in the error for a malformed token."""
     token = tokens.JoinToken("ab" * 32, tokens.new_secret())
     assert token.secret not in repr(token)
     with pytest.raises(InvalidArgument) as caught:
@@ -116,7 +116,7 @@ def test_a_token_keeps_its_secret_to_itself() -> None:
 
 
 def test_private_keys_are_in_no_representation() -> None:
-    """Identities, authorities and founded trust can be logged without giving a key away."""
+    """Logging an identity, an authority or a new cluster's credentials reveals no private key."""
     cluster = TestCluster()
     founded = bootstrap_trust("c", "n", now_unix_ms=now_unix_ms())
     for text in (repr(cluster.manager()), repr(cluster.authority), repr(founded)):
@@ -124,7 +124,7 @@ def test_private_keys_are_in_no_representation() -> None:
 
 
 def test_an_identity_is_of_one_piece() -> None:
-    """A certificate with the key of another is refused when it is put together, not in some handshake."""
+    """A mismatched key is rejected when the identity is created, not later during a handshake."""
     cluster = TestCluster()
     one, other = cluster.worker("a"), cluster.worker("b")
     with pytest.raises(InvalidArgument, match="its key is another one"):
@@ -132,7 +132,7 @@ def test_an_identity_is_of_one_piece() -> None:
 
 
 def test_an_expired_node_is_told_what_to_do() -> None:
-    """The one sentence: it expired, when, and that joining again with a token keeps id and volumes."""
+    """The error says when the certificate expired, and that rejoining keeps the node's ID and volumes."""
     expired = TestCluster().expired_worker("w1")
     with pytest.raises(Unauthenticated) as caught:
         expired.check_valid()
@@ -145,7 +145,7 @@ def test_an_expired_node_is_told_what_to_do() -> None:
 
 
 def test_an_identity_comes_back_from_disk_readable_by_its_owner_alone(tmp_path: Path) -> None:
-    """What is saved is what is loaded; files have mode 0600 in a folder of mode 0700; nothing else is left."""
+    """A saved identity loads unchanged, is readable only by its owner, and leaves no other files behind."""
     identity = TestCluster().worker()
     store = store_with(tmp_path, TestCluster().worker())
     store.save(identity)
@@ -164,7 +164,7 @@ def test_an_identity_comes_back_from_disk_readable_by_its_owner_alone(tmp_path: 
 
 
 def test_readers_never_see_half_an_identity(tmp_path: Path) -> None:
-    """While one identity replaces the other again and again, every reader gets a whole one."""
+    """Readers always get a consistent identity while it is being replaced repeatedly."""
     cluster = TestCluster()
     both = [cluster.worker("a"), cluster.worker("b")]
     store = store_with(tmp_path, both[0])
@@ -187,7 +187,7 @@ def test_readers_never_see_half_an_identity(tmp_path: Path) -> None:
 
 
 def test_a_save_that_fails_leaves_the_identity_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A disk that refuses halfway costs nothing: the identity before stays, and no litter."""
+    """A failed write keeps the previous identity and leaves no temporary files."""
     cluster = TestCluster()
     store = store_with(tmp_path, cluster.worker("a"))
 
@@ -205,7 +205,7 @@ def test_a_save_that_fails_leaves_the_identity_before(tmp_path: Path, monkeypatc
 
 
 def test_a_damaged_identity_is_refused_by_name(tmp_path: Path) -> None:
-    """A missing or foreign file is named, with what to do; a running process goes on with what it has."""
+    """The error names the damaged file and gives advice. A running process keeps its current identity."""
     store = store_with(tmp_path, TestCluster().worker())
     errors: list[Exception] = []
     source = IdentitySource(store, errors.append)

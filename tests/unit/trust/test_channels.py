@@ -1,4 +1,4 @@
-"""Channels to managers follow the identity."""
+"""Caching and reconnection of channels to managers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SHUTDOWN = grpc.ChannelConnectivity.SHUTDOWN
 
 
 def test_channels_are_made_anew_when_the_identity_was_replaced(tmp_path: Path) -> None:
-    """A channel is kept while nothing changes; one that was closed, or is of an older identity, is not given out."""
+    """A channel is reused unless it was closed or the identity has changed."""
 
     async def story() -> None:
         cluster = TestCluster()
@@ -36,7 +36,7 @@ def test_channels_are_made_anew_when_the_identity_was_replaced(tmp_path: Path) -
 
 
 def test_who_speaks_with_one_manager_keeps_no_other_channel(tmp_path: Path) -> None:
-    """Turning to another manager closes the channel to the one before, which would try to connect for ever."""
+    """Switching managers closes the previous channel, which would otherwise reconnect forever."""
 
     async def story() -> None:
         channels = ManagerChannels(IdentitySource(store_with(tmp_path, TestCluster().worker())))

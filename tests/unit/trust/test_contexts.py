@@ -1,4 +1,4 @@
-"""The command line from another machine: contexts, tokens, certificates for people."""
+"""Remote access from the command line: contexts, tokens and user certificates."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def config_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A user who has no contexts yet."""
+    """Provides an empty configuration directory."""
     monkeypatch.setenv("ORCH_CONFIG", str(tmp_path / "config"))
     monkeypatch.delenv("ORCH_HOST", raising=False)
     monkeypatch.delenv("ORCH_CONTEXT", raising=False)
@@ -37,7 +37,7 @@ def context_of(name: str, identity: Identity, *endpoints: str) -> Context:
 
 
 def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -> None:
-    """`cluster user add` on the manager, `context import` and `use` elsewhere: reads work, writes need the role."""
+    """A context from `cluster user add` can be imported and used remotely, within the limits of its role."""
 
     async def story(manager: RealManager) -> None:
         host = f"unix://{manager.socket}"
@@ -66,11 +66,11 @@ def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -
 
 
 def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """ORCH_HOST takes tcp://HOST:PORT, with the certificate of a context that fits, and a context's name."""
+    """ORCH_HOST accepts a context name, or tcp://HOST:PORT with the certificate of a matching context."""
 
     async def story(manager: RealManager) -> None:
         admin = manager.cluster.user("anna", CertificateRole.USER_ADMIN)
-        # The first manager of the context is gone: the next is tried.
+        # The context's first manager is unreachable, so the next one is tried.
         ContextStore().save(context_of("prod", admin, "127.0.0.1:1", str(manager.address)))
         for host in ("prod", f"tcp://{manager.address}"):
             monkeypatch.setenv("ORCH_HOST", host)
@@ -83,7 +83,7 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
         assert rotated.out not in ("", shown.out)
         assert (await orch("cluster", "ca")).out.encode() == manager.cluster.roots_pem
         assert "no rotation is in progress" in (await orch("cluster", "ca", "--status")).out
-        # What is about a node works on the node itself.
+        # Commands for the local node do not work remotely.
         local = await orch("node", "info")
         assert "this command must run on the node itself" in local.err
 
@@ -91,7 +91,7 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
 
 
 def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
-    """Expired, of another cluster, or with managers that are gone: the message names it, with what to do."""
+    """Expired, foreign and unreachable contexts each produce a specific error with advice."""
 
     async def story(manager: RealManager) -> None:
         store = ContextStore()
@@ -118,7 +118,7 @@ def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
 
 
 def test_a_context_goes_from_machine_to_machine(tmp_path: Path, config_folder: Path) -> None:
-    """What is exported is imported under any name; keys are readable by their owner alone; nothing is overwritten."""
+    """An exported context can be imported under any name. Keys stay private, and nothing is overwritten."""
 
     async def story() -> None:
         identity = TestCluster().user("anna", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
@@ -155,7 +155,7 @@ def test_a_context_goes_from_machine_to_machine(tmp_path: Path, config_folder: P
     "text", ["", "{}", "[]", '{"orch_context": 2}', '{"orch_context": 1, "name": "x", "endpoints": []}', "\x00"]
 )
 def test_foreign_files_are_no_contexts(tmp_path: Path, text: str) -> None:
-    """A file that is no exported context is refused, and nothing is kept of it."""
+    """Importing an invalid file fails and stores nothing."""
     (tmp_path / "file").write_text(text)
 
     async def story() -> None:
@@ -168,7 +168,7 @@ def test_foreign_files_are_no_contexts(tmp_path: Path, text: str) -> None:
 
 
 def test_names_cannot_leave_the_folder(config_folder: Path) -> None:
-    """A context's name is a name and no path."""
+    """A context name cannot be a path."""
     for name in ("../x", "a/b", "", ".hidden", "default"):
         with pytest.raises(UsageError):
             ContextStore().load(name)

@@ -1,4 +1,4 @@
-"""A real manager against strangers and compromised workers."""
+"""A real manager under attack from anonymous peers and compromised workers."""
 
 from __future__ import annotations
 

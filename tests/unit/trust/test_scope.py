@@ -1,4 +1,4 @@
-"""What a user may touch whose role is limited to stacks with a prefix."""
+"""Access checks for users who are limited to a stack prefix."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LIMITED = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
 
 @pytest.fixture
 def scope() -> StackScope:
-    """A cluster with the stacks shop and blog, each with a service, a secret and a network."""
+    """Returns the scope check for the stacks shop and blog, each with a service, a secret and a network."""
     reader = PendingState(State())
     for name in ("shop", "blog"):
         stack = Stack(id=f"{name}-id")
@@ -55,7 +55,7 @@ def apply_request(name: str = "shop", *services: ServiceSpec, **fields: list[str
 
 
 def test_its_own_stack_may_be_deployed_changed_and_removed(scope: StackScope) -> None:
-    """Everything of a stack with the prefix is the user's, its own secrets and volumes too."""
+    """A limited user can manage everything in a stack with the prefix, including secrets and volumes."""
 
     def own(spec: ServiceSpec) -> None:
         spec.task.container.secrets.add(secret_name="shop_key")
@@ -90,7 +90,7 @@ def test_its_own_stack_may_be_deployed_changed_and_removed(scope: StackScope) ->
     ],
 )
 def test_what_is_not_its_own_is_refused(scope: StackScope, method: str, request_: object) -> None:
-    """Another stack, an object or a secret of one, what all share, and every method that nobody thought of."""
+    """Other stacks, their objects and methods without a scope check are denied."""
     with pytest.raises(PermissionDenied):
         scope(LIMITED, f"Control/{method}", request_)
 
@@ -129,7 +129,7 @@ def test_what_is_not_its_own_is_refused(scope: StackScope, method: str, request_
 def test_a_service_may_not_reach_beyond_its_stack(
     scope: StackScope, change: Callable[[ServiceSpec], object], why: str
 ) -> None:
-    """A service that would read another stack's secret, or the node itself, is refused whichever way it comes."""
+    """ApplyStack, Create and Update all deny a service that accesses another stack or the node."""
     spec = service(change=change)
     create, update = control.CreateRequest(), control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, id="shop_web")
     create.spec.service.CopyFrom(spec)

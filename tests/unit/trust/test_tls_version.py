@@ -1,4 +1,4 @@
-"""TLS 1.3 and nothing older, whichever program of orch speaks or listens."""
+"""All of orch's clients and servers require TLS 1.3."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ except Exception as error:
 
 
 def version_spoken(port: int, newest: ssl.TLSVersion, certificate: Path) -> str:
-    """What a client that can do no newer version agrees on with a server; empty when it is refused."""
+    """Returns the TLS version negotiated by a client limited to `newest`, or an empty string on failure."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -56,7 +56,7 @@ def version_spoken(port: int, newest: ssl.TLSVersion, certificate: Path) -> str:
 
 
 def test_a_manager_speaks_tls_1_3_only(tmp_path: Path) -> None:
-    """On both of its ports a client that can do no more than TLS 1.2 gets no connection."""
+    """Both manager ports reject a client that supports only TLS 1.2."""
 
     async def story(manager: RealManager) -> None:
         identity = manager.cluster.worker()
@@ -71,7 +71,7 @@ def test_a_manager_speaks_tls_1_3_only(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("module", ["orch_agent.orchd", "orch_cli.connection", "orch_manager.__main__"])
 def test_no_program_calls_a_server_that_is_older(tmp_path: Path, module: str) -> None:
-    """A server with a valid certificate that can do no more than TLS 1.2 is not spoken to."""
+    """Clients reject a server that supports only TLS 1.2, even if its certificate is valid."""
     cluster = TestCluster()
     store_with(tmp_path / "client", cluster.worker())
     manager = cluster.manager()
