@@ -64,7 +64,7 @@ from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address
 from orch_rpc.audit import recording_to
-from orch_rpc.authorization import Authorization, Policy, current_call
+from orch_rpc.authorization import Authorization, ServerPolicy, current_call
 from orch_rpc.identity import IdentitySource
 from orch_rpc.tls import ManagerChannels
 
@@ -198,7 +198,7 @@ class Manager:
 
     def _servers(self) -> Listeners:
         identity = self._options.identity
-        policy = Policy(
+        policy = ServerPolicy(
             cluster_id=identity.current().cluster_id if identity is not None else "",
             is_removed=RemovedNodes(self.store),
             is_demoted=DemotedManagers(self.store),

@@ -35,10 +35,10 @@ class Rules:
     def verdict(self, privilege: str) -> bool | None:
         """Returns whether the most specific rule allows a privilege, or None if no rule applies."""
         allowing = [_writable(rule) for rule in self.allow if _covers(rule, privilege)]
-        asked = _writable(privilege)
+        requested = _writable(privilege)
         for denied in map(_writable, self.deny):
             # Mounting a directory also exposes a denied directory below it.
-            applies = _covers(denied, asked) or _covers(asked, denied)
+            applies = _covers(denied, requested) or _covers(requested, denied)
             if applies and not any(_covers(denied, rule) for rule in allowing):
                 return False
         return True if allowing else None
@@ -57,8 +57,8 @@ class Policy:
     @staticmethod
     def of(flags: Iterable[str] = (), cluster: PolicyRules | None = None, node: PolicyRules | None = None) -> Policy:
         """Combines ``orchd --allow``, the cluster's rules and the node's exceptions with the defaults."""
-        given = (each for each in (node, PolicyRules(allow=flags), cluster) if each is not None)
-        levels = (Rules(tuple(map(normalize, each.allow)), tuple(map(normalize, each.deny))) for each in given)
+        configured = (each for each in (node, PolicyRules(allow=flags), cluster) if each is not None)
+        levels = (Rules(tuple(map(normalize, each.allow)), tuple(map(normalize, each.deny))) for each in configured)
         return Policy((*levels, DEFAULT_RULES))
 
     @staticmethod
@@ -67,7 +67,7 @@ class Policy:
         return Policy.of(node.description.policies, cluster, node.spec.policy)
 
     def allows(self, privilege: str) -> bool:
-        """Whether tasks may have a privilege. Allowing ``privileged`` allows everything that is not denied."""
+        """Returns whether tasks may have a privilege. Allowing ``privileged`` allows everything that is not denied."""
         for level in self.levels:
             if (verdict := level.verdict(privilege)) is not None:
                 return verdict
@@ -75,9 +75,9 @@ class Policy:
             return True  # this node gives it to every task anyway
         return privilege != PRIVILEGED and self.allows(PRIVILEGED)
 
-    def first_refused(self, asked: Iterable[str]) -> str:
+    def first_refused(self, requested: Iterable[str]) -> str:
         """Returns the first privilege that is not allowed, or an empty string."""
-        return next((privilege for privilege in asked if not self.allows(privilege)), "")
+        return next((privilege for privilege in requested if not self.allows(privilege)), "")
 
 
 def how_to_allow(refused: Iterable[str]) -> str:
@@ -92,8 +92,8 @@ def _writable(privilege: str) -> str:
 
 
 def _covers(rule: str, privilege: str) -> bool:
-    kind, folder = split_path(rule)
-    if not folder:
+    kind, directory = split_path(rule)
+    if not directory:
         return rule == privilege or (rule == f"{CAPABILITY}ALL" and privilege.startswith(CAPABILITY))
-    asked, path = split_path(_writable(privilege) if kind == BIND else privilege)
-    return asked == kind and is_below(path, folder)
+    requested, path = split_path(_writable(privilege) if kind == BIND else privilege)
+    return requested == kind and is_below(path, directory)

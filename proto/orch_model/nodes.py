@@ -13,7 +13,7 @@ _STATE_NAMES: Final = {value: name.removeprefix("NODE_STATE_").lower() for name,
 NODE_STATUSES: Final = (*_STATE_NAMES.values(), _UNHEALTHY)
 
 
-_OF_DISKS: Final = ("disk_usage", "image_remove", "volume_remove")
+_DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_remove")
 
 #: The calls that change nothing on a node.
 READ_ONLY_CALLS: Final = frozenset(
@@ -33,5 +33,5 @@ def node_status(node: Node) -> str:
 
 def call_timeout_s(call: NodeCall) -> float:
     """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
-    is_slow = call.WhichOneof("call") in _OF_DISKS
+    is_slow = call.WhichOneof("call") in _DISK_CALLS
     return (defaults.DISK_CALL_TIMEOUT_MS if is_slow else defaults.NODE_CALL_TIMEOUT_MS) / 1000

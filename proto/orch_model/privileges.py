@@ -40,14 +40,14 @@ _HOST_NAMESPACES: Final = {
     "user": HOST_USERNS,
 }
 #: Capabilities that reach beyond a container's namespaces: to other processes, the kernel, or any file by its handle.
-_LEADING_OUT: Final = frozenset(
+_DANGEROUS_CAPABILITIES: Final = frozenset(
     [
         "ALL", "AUDIT_CONTROL", "BPF", "CHECKPOINT_RESTORE", "DAC_READ_SEARCH", "MAC_ADMIN", "MAC_OVERRIDE", "PERFMON",
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
 #: The network features (see `orch_model.network.features`) that are also privileges.
-_OF_NETWORKS: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
+_NETWORK_PRIVILEGES: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
 _PLAIN: Final = frozenset(
     [
         PRIVILEGED,
@@ -56,7 +56,7 @@ _PLAIN: Final = frozenset(
         APPARMOR,
         DEVICE_RULES,
         NETWORK_VOLUMES,
-        *_OF_NETWORKS,
+        *_NETWORK_PRIVILEGES,
         *_HOST_NAMESPACES.values(),
     ]
 )
@@ -86,29 +86,31 @@ def required_by_task(task: Task) -> tuple[str, ...]:
 
 def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
     """Returns the privileges that a container and its networks need, in order and without duplicates."""
-    words = [need for need in network_needs if need in _OF_NETWORKS]
+    required = [need for need in network_needs if need in _NETWORK_PRIVILEGES]
     if container.privileges.privileged:
-        words.append(PRIVILEGED)
+        required.append(PRIVILEGED)
     if container.namespaces.network == "host":
-        words.append(HOST_NETWORK)
-    words += [word for field, word in _HOST_NAMESPACES.items() if getattr(container.namespaces, field) == "host"]
+        required.append(HOST_NETWORK)
+    required += [
+        privilege for field, privilege in _HOST_NAMESPACES.items() if getattr(container.namespaces, field) == "host"
+    ]
     if container.privileges.seccomp:
-        words.append(SECCOMP)
+        required.append(SECCOMP)
     if container.privileges.apparmor not in ("", APPARMOR_PROFILE):
-        words.append(APPARMOR)
+        required.append(APPARMOR)
     added = (name.upper().removeprefix("CAP_") for name in container.cap_add)
-    words += [f"{CAPABILITY}{name}" for name in added if name in _LEADING_OUT]
+    required += [f"{CAPABILITY}{name}" for name in added if name in _DANGEROUS_CAPABILITIES]
     if container.device_cgroup_rules:
-        words.append(DEVICE_RULES)
-    words += [_device_privilege(device.host_path) for device in container.devices]
-    words += [
+        required.append(DEVICE_RULES)
+    required += [_device_privilege(device.host_path) for device in container.devices]
+    required += [
         bind_privilege(mount.source, read_only=mount.read_only)
         for mount in container.mounts
         if mount.type == MountType.MOUNT_TYPE_BIND
     ]
     for file_system in filter(None, map(file_system_of, container.mounts)):
-        words += required_to_mount(file_system)
-    return tuple(dict.fromkeys(words))
+        required += required_to_mount(file_system)
+    return tuple(dict.fromkeys(required))
 
 
 def required_to_mount(file_system: FileSystem) -> list[str]:
@@ -137,25 +139,27 @@ def bind_privilege(source: str, *, read_only: bool) -> str:
     return (BIND_READ_ONLY if read_only else BIND) + normal_path(source)
 
 
-def privilege_problem(word: str) -> str:
-    """Returns why `word` is not a valid privilege, or an empty string."""
-    if word in _PLAIN or (word.startswith(CAPABILITY) and word.removeprefix(CAPABILITY) in _LEADING_OUT):
+def privilege_problem(privilege: str) -> str:
+    """Returns why `privilege` is not a valid privilege, or an empty string."""
+    if privilege in _PLAIN or (
+        privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in _DANGEROUS_CAPABILITIES
+    ):
         return ""
-    if split_path(word)[1].startswith("/") and word.isprintable():
+    if split_path(privilege)[1].startswith("/") and privilege.isprintable():
         return ""
-    return f"{word!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"
+    return f"{privilege!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"
 
 
-def split_path(word: str) -> tuple[str, str]:
+def split_path(privilege: str) -> tuple[str, str]:
     """Splits ``bind:/srv`` into ``bind:`` and ``/srv``. The path is empty for a privilege without one."""
-    kind, colon, path = word.partition(":")
-    return (kind + colon, path) if kind + colon in (DEVICE, BIND, BIND_READ_ONLY) else (word, "")
+    kind, colon, path = privilege.partition(":")
+    return (kind + colon, path) if kind + colon in (DEVICE, BIND, BIND_READ_ONLY) else (privilege, "")
 
 
-def normalize(word: str) -> str:
+def normalize(privilege: str) -> str:
     """Returns a privilege with its path, if it has one, in normal form."""
-    kind, path = split_path(word)
-    return kind + normal_path(path) if path else word
+    kind, path = split_path(privilege)
+    return kind + normal_path(path) if path else privilege
 
 
 def normal_path(path: str) -> str:
@@ -163,6 +167,6 @@ def normal_path(path: str) -> str:
     return posixpath.normpath(path).replace("//", "/")
 
 
-def is_below(path: str, folder: str) -> bool:
-    """Whether a normalized path is `folder` or lies inside it."""
-    return path == folder or path.startswith(folder if folder == "/" else f"{folder}/")
+def is_below(path: str, directory: str) -> bool:
+    """Returns whether a normalized path is `directory` or lies inside it."""
+    return path == directory or path.startswith(directory if directory == "/" else f"{directory}/")

@@ -10,7 +10,7 @@ from orch_proto import defaults
 
 DEFAULT_REGISTRY: Final = "docker.io"
 _DEFAULT_ALIAS: Final = "index.docker.io"
-_MARK: Final = "login."
+_LOGIN_PREFIX: Final = "login."
 
 
 def registry_of(image: str) -> str:
@@ -23,7 +23,7 @@ def registry_of(image: str) -> str:
 
 def login_name(registry: str, stack: str = "") -> str:
     """Returns the name of the secret with a registry's credentials, for a stack or for the whole cluster."""
-    prefix = f"{stack}_{_MARK}" if stack else _MARK
+    prefix = f"{stack}_{_LOGIN_PREFIX}" if stack else _LOGIN_PREFIX
     plain = re.sub(r"[^A-Za-z0-9.-]", "_", registry).strip("_")
     if len(prefix) + len(plain) > defaults.SECRET_NAME_LENGTH:
         plain = hashlib.sha256(registry.encode()).hexdigest()[:12]
@@ -32,9 +32,9 @@ def login_name(registry: str, stack: str = "") -> str:
 
 def stack_of(name: str) -> str:
     """Returns the stack that a credentials secret belongs to, or an empty string if it is cluster-wide."""
-    return name.rpartition(f"_{_MARK}")[0]
+    return name.rpartition(f"_{_LOGIN_PREFIX}")[0]
 
 
 def is_cluster_login(name: str) -> bool:
     """Returns whether a secret with this name holds cluster-wide registry credentials."""
-    return name.startswith(_MARK)
+    return name.startswith(_LOGIN_PREFIX)

@@ -17,7 +17,7 @@ from orch_proto.types_pb2 import FAILURE_REASON_LOST, RestartCondition, RestartP
 #: `Task.restart_count` has 32 bits, and a node can report any value.
 _MAX_RESTART_COUNT = 2**32 - 1
 #: In any other state the task was interrupted from outside, which neither delays its replacement nor uses an attempt.
-_PROGRAM_ENDS = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+_EXIT_STATES = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ def stop_wait_ms(old: Task) -> int:
     return defaults.OLD_TASK_WAIT_MS + old.spec.container.stop_delay_ms + old.spec.container.stop_grace_ms
 
 
-def _ran_ms(task: Task) -> int:
+def _uptime_ms(task: Task) -> int:
     container = task.status.container
     if not container.started_at_unix_ms:
         return 0
@@ -98,7 +98,7 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
         return RestartDecision(
             restart=False, delay_ms=0, count=0, reason="it completed, and its restart policy is on-failure"
         )
-    if was_lost(task) or task.status.state not in _PROGRAM_ENDS:
+    if was_lost(task) or task.status.state not in _EXIT_STATES:
         return RestartDecision(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
     if policy.max_attempts:
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)
@@ -106,7 +106,7 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
             return RestartDecision(
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, reaching max_attempts"
             )
-    crashed_late = _ran_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
+    crashed_late = _uptime_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
     count = 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
     delay_ms = backoff_ms(policy, count)
     reason = f"task {state_reason(task)}"

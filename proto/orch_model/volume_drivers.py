@@ -54,7 +54,7 @@ class FileSystem:
 
 
 def is_local_driver(name: str) -> bool:
-    """Whether a driver name means the built-in driver."""
+    """Returns whether a driver name means the built-in driver."""
     return name in ("", "default", LOCAL)
 
 
@@ -73,7 +73,7 @@ def file_system_of(mount: Mount) -> FileSystem | None:
 
 
 def stores_data_on_node(mount: Mount) -> bool:
-    """Whether a mount is a named volume whose data persists on one node only."""
+    """Returns whether a mount is a named volume whose data persists on one node only."""
     if mount.type != MOUNT_TYPE_VOLUME or not mount.source or not is_local_driver(mount.volume.driver.name):
         return False
     file_system = file_system_of(mount)

@@ -17,49 +17,49 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "defaults.md"
 HEAD = """\
 # Defaults and limits
 
-Generated from `proto/orch_proto/defaults.py` by `python proto/orch_proto/defaults_page.py`; do not edit it by hand.
-A *default* is what holds when a stack file or an option says nothing; a *limit* is refused when it is passed.
+Generated from `proto/orch_proto/defaults/` by `python proto/orch_proto/defaults_page.py`; do not edit it by hand.
+A *default* applies when no stack file or option sets a value. A *limit* cannot be exceeded.
 Where orch differs from Docker Swarm, the last column says why.
 """
 
 
-def _shown_bytes(value: float) -> str:
+def _format_bytes(value: float) -> str:
     for size, name in ((MIB, "MiB"), (KIB, "KiB")):
         if value >= size and value % size == 0:
             return f"{value / size:,g} {name}"
     return f"{value:,} bytes"
 
 
-def shown_value(entry: Setting) -> str:
+def format_value(entry: Setting) -> str:
     """Formats a value in a readable unit, such as ``5 s`` or ``10 MiB``."""
     value = entry.value
     if isinstance(value, str):
         return f"`{value}`"
-    shown = f"{value:,g}" if isinstance(value, float) else f"{value:,}"
+    formatted = f"{value:,g}" if isinstance(value, float) else f"{value:,}"
     match entry.unit:
         case "ms" if value and value % 1000 == 0:
-            shown = f"{value / 1000:,g} s"
+            formatted = f"{value / 1000:,g} s"
         case "bytes":
-            shown = _shown_bytes(value)
+            formatted = _format_bytes(value)
         case "nano CPUs":
-            shown = f"{value / 1e9:g} CPU"
+            formatted = f"{value / 1e9:g} CPU"
         case "prefix length":
-            shown = f"/{value}"
+            formatted = f"/{value}"
         case "port":
-            shown = str(value)
+            formatted = str(value)
         case "ms" | "s" | "ticks":
-            shown = f"{shown} {entry.unit}"
+            formatted = f"{formatted} {entry.unit}"
         case _:
             pass
-    return shown
+    return formatted
 
 
 def page() -> str:
     """Returns the page as Markdown, in the order of the table."""
     lines = [HEAD]
     for group, entries in groupby(TABLE, key=lambda entry: entry.group):
-        lines += [f"## {group}", "", "| what | value | kind | why |", "| --- | --- | --- | --- |"]
-        lines += [f"| {entry.name} | {shown_value(entry)} | {entry.kind} | {entry.reason} |" for entry in entries]
+        lines += [f"## {group}", "", "| Setting | Value | Kind | Rationale |", "| --- | --- | --- | --- |"]
+        lines += [f"| {entry.name} | {format_value(entry)} | {entry.kind} | {entry.reason} |" for entry in entries]
         lines.append("")
     return "\n".join(lines).rstrip() + "\n"
 
@@ -68,12 +68,12 @@ def main() -> None:
     """Writes the page, or verifies it with --check."""
     if sys.argv[1:] not in ([], ["--check"]):
         sys.exit(f"defaults_page: unknown arguments {sys.argv[1:]}: the only option is --check")
-    fresh = page()
+    generated = page()
     if sys.argv[1:] == ["--check"]:
-        if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != fresh:
+        if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != generated:
             sys.exit("defaults_page: docs/defaults.md is out of date; run python proto/orch_proto/defaults_page.py")
         return
-    PAGE.write_text(fresh, encoding="utf-8")
+    PAGE.write_text(generated, encoding="utf-8")
 
 
 if __name__ == "__main__":

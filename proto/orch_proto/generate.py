@@ -43,19 +43,19 @@ def generate(target: Path) -> None:
 def main() -> None:
     """Writes the generated files, or verifies them with --check."""
     check = sys.argv[1:] == ["--check"]
-    with tempfile.TemporaryDirectory() as folder:
-        target = Path(folder)
+    with tempfile.TemporaryDirectory() as directory:
+        target = Path(directory)
         generate(target)
-        fresh = {path.name: path.read_bytes() for path in (target / "orch_proto").iterdir()}
+        generated = {path.name: path.read_bytes() for path in (target / "orch_proto").iterdir()}
     present = {path.name: path.read_bytes() for path in PACKAGE.glob("*_pb2*.py*")}
     if check:
-        stale = sorted(name for name in fresh.keys() | present.keys() if fresh.get(name) != present.get(name))
+        stale = sorted(name for name in generated.keys() | present.keys() if generated.get(name) != present.get(name))
         if stale:
             sys.exit(f"generate: out of date: {', '.join(stale)}; run python proto/orch_proto/generate.py")
         return
-    for name in present.keys() - fresh.keys():
+    for name in present.keys() - generated.keys():
         (PACKAGE / name).unlink()
-    for name, content in fresh.items():
+    for name, content in generated.items():
         (PACKAGE / name).write_bytes(content)
 
 

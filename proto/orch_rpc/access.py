@@ -4,7 +4,7 @@
     MANAGER    a manager certificate
     WORKER     a worker certificate, valid only for its own node (`Call.require_node`)
     ADMIN      a user certificate with the admin role; likewise DEPLOY and READ
-    LIMITED    the deploy role with a stack prefix; each request must also pass `Policy.check_scope`
+    LIMITED    the deploy role with a stack prefix; each request must also pass `ServerPolicy.check_scope`
     ANONYMOUS  TLS without a client certificate, used by joining nodes
 
 A forwarded call is authorized as its original caller.
@@ -41,7 +41,7 @@ class Callers(Flag):
     UNLIMITED_DEPLOYERS = LOCAL | DEPLOY | ADMIN
     ADMINS = LOCAL | ADMIN
     NODES = MANAGER | WORKER
-    ANYBODY_KNOWN = LOCAL | MANAGER | WORKER | READ | LIMITED | DEPLOY | ADMIN
+    AUTHENTICATED = LOCAL | MANAGER | WORKER | READ | LIMITED | DEPLOY | ADMIN
 
 
 _USERS: Final = {UserRole.READ: Callers.READ, UserRole.DEPLOY: Callers.DEPLOY, UserRole.ADMIN: Callers.ADMIN}
@@ -53,7 +53,7 @@ _KINDS: Final = {
 }
 
 
-def set_of(caller: Caller) -> Callers:
+def category_of(caller: Caller) -> Callers:
     """Returns the category that a caller belongs to."""
     if caller.stack_prefix and caller.user_role is UserRole.DEPLOY:
         return Callers.LIMITED
@@ -83,14 +83,14 @@ class AccessRule:
     #: Whether the method changes state. If so, every call is audited.
     writes: bool = False
     #: Describes a request's subject for the audit log. Must not reveal secret data or tokens.
-    tell: Callable[[Any], str] = lambda _request: ""
+    describe: Callable[[Any], str] = lambda _request: ""
     #: Further restrictions that depend on the content of the request.
-    narrow: Variants | None = None
+    variants: Variants | None = None
     #: Overrides `writes` based on the content of the request.
     is_write: Callable[[Any], bool] | None = None
 
 
-# ---- request kinds and audit subjects ----
+# ---- request kinds and audit subjects ----------------------------------------------------------------
 
 _OBJECT_KINDS: Final = {
     **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.DEPLOYERS),
@@ -112,7 +112,7 @@ _NODE_CALLS: Final = {
 }
 #: The kind of the messages that follow the start of a stream.
 _INPUT: Final = "input"
-#: Calls about a task go through Exec only, where the manager resolves the task and fills in its id.
+#: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
 _TASK_RELAYS: Final = dict.fromkeys(
     ("exec", "attach", "copy_in", "copy_out", "pause", "processes", _INPUT), Callers.DEPLOYERS
 )
@@ -130,7 +130,7 @@ _NODE_RELAYS: Final = {
 }
 
 
-def _kind_word(kind: ObjectKind.ValueType) -> str:
+def _kind_name(kind: ObjectKind.ValueType) -> str:
     try:
         return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
     except ValueError:
@@ -145,12 +145,12 @@ def _node_relay(request: control.SendToNodeRequest) -> str:
     return (request.start.call.WhichOneof("call") or "") if request.HasField("start") else _INPUT
 
 
-def _tell_create(request: control.CreateRequest) -> str:
+def _describe_create(request: control.CreateRequest) -> str:
     word = request.spec.WhichOneof("spec") or "nothing"
     return f"{word} {getattr(request.spec, word).annotations.name}" if word != "nothing" else word
 
 
-def _tell_call(request: control.CallNodesRequest) -> str:
+def _describe_call(request: control.CallNodesRequest) -> str:
     return f"{request.call.WhichOneof('call')} on node {request.node or '(all)'}"
 
 
@@ -158,11 +158,11 @@ def _read(callers: Callers = Callers.READERS) -> AccessRule:
     return AccessRule(callers)
 
 
-def _write(callers: Callers, tell: Callable[[Any], str] = lambda _request: "", **options: Any) -> AccessRule:
-    return AccessRule(callers, writes=True, tell=tell, **options)
+def _write(callers: Callers, describe: Callable[[Any], str] = lambda _request: "", **options: Any) -> AccessRule:
+    return AccessRule(callers, writes=True, describe=describe, **options)
 
 
-# ---- the table ----
+# ---- the table ----------------------------------------------------------------
 
 _CONTROL: Final[Mapping[str, AccessRule]] = {
     "ApplyStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.spec.name}"),
@@ -172,18 +172,18 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "List": _read(),
     "Create": _write(
         Callers.DEPLOYERS,
-        _tell_create,
-        narrow=Variants(lambda request: request.spec.WhichOneof("spec") or "", _OBJECT_KINDS),
+        _describe_create,
+        variants=Variants(lambda request: request.spec.WhichOneof("spec") or "", _OBJECT_KINDS),
     ),
     "Update": _write(
         Callers.DEPLOYERS,
-        lambda request: f"{_kind_word(request.kind)} {request.id}",
-        narrow=Variants(lambda request: _kind_word(request.kind), _OBJECT_KINDS),
+        lambda request: f"{_kind_name(request.kind)} {request.id}",
+        variants=Variants(lambda request: _kind_name(request.kind), _OBJECT_KINDS),
     ),
     "Remove": _write(
         Callers.DEPLOYERS,
-        lambda request: f"{_kind_word(request.kind)} {request.reference}",
-        narrow=Variants(lambda request: _kind_word(request.kind), _OBJECT_KINDS),
+        lambda request: f"{_kind_name(request.kind)} {request.reference}",
+        variants=Variants(lambda request: _kind_name(request.kind), _OBJECT_KINDS),
     ),
     "ScaleServices": _write(
         Callers.DEPLOYERS,
@@ -198,25 +198,25 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "UnlockKey": _write(Callers.ADMINS, lambda _request: "the unlock key"),
     "CallNodes": _write(
         Callers.READERS,
-        _tell_call,
-        narrow=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),
+        _describe_call,
+        variants=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),
         is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
     ),
     "Logs": _read(),
     "Exec": _write(
         Callers.DEPLOYERS,
         lambda request: f"{_task_relay(request)} in {request.start.target}",
-        narrow=Variants(_task_relay, _TASK_RELAYS),
+        variants=Variants(_task_relay, _TASK_RELAYS),
     ),
     "SendToNode": _write(
         Callers.DEPLOYERS,
         lambda request: f"{_node_relay(request)} on node {request.start.node or '(local)'}",
-        narrow=Variants(_node_relay, _NODE_RELAYS),
+        variants=Variants(_node_relay, _NODE_RELAYS),
     ),
 }
 _CA: Final[Mapping[str, AccessRule]] = {
     # Managers forward these calls on behalf of others.
-    "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.ANYBODY_KNOWN),
+    "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.AUTHENTICATED),
     "IssueNodeCertificate": _write(
         Callers.ANONYMOUS | Callers.NODES, lambda request: "with a token" if request.token else "a renewal"
     ),
@@ -245,7 +245,7 @@ _RAFT: Final[Mapping[str, AccessRule]] = {
     "Leave": _write(Callers.MANAGER, lambda request: f"member {request.raft_id}"),
     "ResolveAddress": _read(Callers.MANAGER),
 }
-#: The daemon listens on a unix socket only.
+#: The daemon listens on a Unix socket only.
 _DAEMON: Final[Mapping[str, AccessRule]] = {
     "NodeInfo": _read(Callers.LOCAL),
     "InitCluster": _write(Callers.LOCAL),
@@ -257,9 +257,9 @@ _DAEMON: Final[Mapping[str, AccessRule]] = {
     "Shutdown": _write(Callers.LOCAL),
 }
 _HEALTH: Final[Mapping[str, AccessRule]] = {
-    "Check": _read(Callers.ANYBODY_KNOWN),
-    "List": _read(Callers.ANYBODY_KNOWN),
-    "Watch": _read(Callers.ANYBODY_KNOWN),
+    "Check": _read(Callers.AUTHENTICATED),
+    "List": _read(Callers.AUTHENTICATED),
+    "Watch": _read(Callers.AUTHENTICATED),
 }
 
 RULES: Final[Mapping[str, AccessRule]] = {

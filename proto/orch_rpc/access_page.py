@@ -15,12 +15,12 @@ from orch_rpc.access import RULES, AccessRule, Callers
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "access.md"
 HEAD: Final = """\
-# Who may call what
+# API access
 
 Generated from `proto/orch_rpc/access.py` by `python proto/orch_rpc/access_page.py`; do not edit it by hand.
-*local* is the unix socket of a manager's host (root, and the group orch); *read*, *deploy* and *admin* are roles in
-users' certificates; *anonymous* is TLS without a certificate, on the port for joining. What is not in the table nobody
-may call. Every call of a method that writes leaves an audit line, and so does every refusal.
+*local* is root or the `orch` group on a manager's Unix socket. *read*, *deploy* and *admin* are the roles of user
+certificates. *anonymous* is a client without a certificate on the join port. Methods that are not listed are denied.
+Every write and every denial is audited.
 
 *limited* is the role `deploy` with a stack prefix. Its requests must also stay within its own stacks, and it reads only
 those ([trust](trust.md)). A method marked "by content" has one row for each kind of request, and other kinds are
@@ -40,10 +40,10 @@ _COLUMNS: Final = (
 
 def _row(path: str, rule: AccessRule) -> str:
     notes = ["writes"] if rule.writes else []
-    if rule.narrow is not None:
+    if rule.variants is not None:
         notes.append("by content")
     method = path.rpartition("/")[2]
-    kinds = rule.narrow.callers if rule.narrow is not None else {}
+    kinds = rule.variants.callers if rule.variants is not None else {}
     rows = [f"| {method} | {_cells(rule.callers)} | {', '.join(notes)} |"]
     rows += [f"| {method}: {kind} | {_cells(rule.callers & allowed)} |  |" for kind, allowed in kinds.items()]
     return "\n".join(rows)
@@ -66,12 +66,12 @@ def main() -> None:
     """Writes the page, or verifies it with --check."""
     if sys.argv[1:] not in ([], ["--check"]):
         sys.exit(f"access_page: unknown arguments {sys.argv[1:]}: the only option is --check")
-    fresh = page()
+    generated = page()
     if sys.argv[1:] == ["--check"]:
-        if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != fresh:
+        if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != generated:
             sys.exit("access_page: docs/access.md is out of date; run python proto/orch_rpc/access_page.py")
         return
-    PAGE.write_text(fresh, encoding="utf-8")
+    PAGE.write_text(generated, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from orch_model.support.text import is_decimal
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
 
-_LONGEST: Final = 253 + 6  # a host name (RFC 1035, 2.3.4), a colon and a port
+_MAX_LENGTH: Final = 253 + 6  # a host name (RFC 1035, 2.3.4), a colon and a port
 _HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*\.?")
 _LAST_PORT: Final = 65_535
 
@@ -54,7 +54,7 @@ def parse_address(text: str, what: str = "the manager address") -> Address:
         InvalidArgument: the text is not a valid address.
     """
     advice = f"write HOST or HOST:PORT, as in 10.0.0.5:{defaults.MANAGER_PORT}"
-    if len(text) > _LONGEST or not text.isprintable():
+    if len(text) > _MAX_LENGTH or not text.isprintable():
         raise InvalidArgument(f"cannot use {what}", "it is too long or contains invalid characters", advice)
     host, port = _split(text)
     if not _is_host(host):

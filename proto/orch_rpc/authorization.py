@@ -19,7 +19,7 @@ import grpc
 import grpc.aio
 
 from orch_proto.node_pb2 import RelayOutput
-from orch_rpc.access import RULES, AccessRule, Callers, describe_allowed_callers, set_of
+from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, caller_of, peer_of
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
@@ -67,7 +67,7 @@ class Call:
 
 _current: ContextVar[Call | None] = ContextVar("orch-call", default=None)
 #: How long to wait for the first request of a denied stream.
-_FIRST_REQUEST_WITHIN_S: Final = 2.0
+_FIRST_REQUEST_TIMEOUT_S: Final = 2.0
 #: Callers of a server without the interceptor are treated as anonymous.
 _UNKNOWN: Final = ANONYMOUS
 
@@ -93,7 +93,7 @@ def _no_scope(caller: Caller, method: str, _request: Any) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class ServerPolicy:
     """Server-specific checks that supplement the access table."""
 
     #: Certificates from other clusters are rejected, regardless of their issuer. Empty accepts any cluster.
@@ -119,8 +119,8 @@ class Authorization(_Interceptor):
         policy: additional checks for this server.
     """
 
-    def __init__(self, policy: Policy | None = None) -> None:
-        self._policy = policy or Policy()
+    def __init__(self, policy: ServerPolicy | None = None) -> None:
+        self._policy = policy or ServerPolicy()
 
     async def intercept_service(
         self,
@@ -137,8 +137,8 @@ class Authorization(_Interceptor):
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             # Requests forwarded to the leader are not parsed here. The leader checks and audits them.
-            passes_on = handler.request_deserializer is None
-            one_request = not handler.request_streaming and not passes_on
+            is_forwarded = handler.request_deserializer is None
+            one_request = not handler.request_streaming and not is_forwarded
             guard = _Guard(
                 self._policy,
                 method,
@@ -146,25 +146,25 @@ class Authorization(_Interceptor):
                 behaviour,
                 one_request=one_request,
                 many_requests=handler.request_streaming,
-                writes=rule.writes and not passes_on,
+                writes=rule.writes and not is_forwarded,
             )
             return guard.stream if inspect.isasyncgenfunction(behaviour) else guard.single
 
         return with_behaviour(handler, wrap)
 
 
-async def _hear_out(requests: AsyncIterator[Any]) -> None:
+async def _wait_for_first_request(requests: AsyncIterator[Any]) -> None:
     """Waits for the first request of a denied stream.
 
     If the call ends while the client is sending, gRPC reports "internal error" instead of the denial.
     """
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_FIRST_REQUEST_WITHIN_S):
+        async with asyncio.timeout(_FIRST_REQUEST_TIMEOUT_S):
             await anext(requests, None)
 
 
 def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
-    if not set_of(caller) & allowed:
+    if not category_of(caller) & allowed:
         raise PermissionDenied(
             f"cannot call {what}", f"{caller} may not do this", f"allowed callers: {describe_allowed_callers(allowed)}"
         )
@@ -202,7 +202,7 @@ class _Guard:
 
     def __init__(
         self,
-        policy: Policy,
+        policy: ServerPolicy,
         method: str,
         rule: AccessRule,
         behaviour: Callable[[Any, Any], Any],
@@ -219,39 +219,39 @@ class _Guard:
         self._many_requests = many_requests
         self._writes = writes
         self._has_started = False
-        self._began_s = time.monotonic()
+        self._started_s = time.monotonic()
         self._denial: OrchError | None = None
 
     async def single(self, request: Any, context: Any) -> Any:
         """Runs a handler that is a coroutine."""
         call = await self._admit(request, context)
         try:
-            answer = await self._behaviour(*self._arguments(call, request, context))
+            response = await self._behaviour(*self._arguments(call, request, context))
         except BaseException as error:
             self._audit(call, error)
             raise
         self._audit(call)
-        return answer
+        return response
 
     async def stream(self, request: Any, context: Any) -> AsyncIterator[Any]:
         """Runs a handler that is an asynchronous generator."""
         call = await self._admit(request, context)
-        answers = self._behaviour(*self._arguments(call, request, context))
+        responses = self._behaviour(*self._arguments(call, request, context))
         try:
-            async for answer in answers:
+            async for response in responses:
                 if self._denial is not None:
                     break
                 if call.caller.kind is CallerKind.USER:
                     self._check_caller(call.caller)  # a stream must not outlive the certificate
-                if isinstance(answer, RelayOutput):
-                    self._observe(call, answer)
-                yield answer
+                if isinstance(response, RelayOutput):
+                    self._observe(call, response)
+                yield response
             self._raise_denial()
         except BaseException as error:
             self._audit(call, error)
             raise
         finally:
-            await answers.aclose()
+            await responses.aclose()
         self._audit(call)
 
     def _raise_denial(self) -> None:
@@ -261,11 +261,11 @@ class _Guard:
 
     def _arguments(self, call: Call, request: Any, context: Any) -> tuple[Any, Any]:
         """Returns the handler's arguments. Streams whose messages can affect the decision are wrapped."""
-        if not self._many_requests or (self._rule.narrow is None and call.caller.kind is not CallerKind.USER):
+        if not self._many_requests or (self._rule.variants is None and call.caller.kind is not CallerKind.USER):
             return request, context
 
         def check(message: Any) -> None:
-            call.subject = call.subject or self._rule.tell(message)
+            call.subject = call.subject or self._rule.describe(message)
             try:
                 self._check_caller(call.caller)
                 self._check_request(call.caller, message)
@@ -278,7 +278,7 @@ class _Guard:
 
     async def _admit(self, request: Any, context: Any) -> Call:
         """Authorizes the caller and the request, and sets the current call."""
-        subject = self._rule.tell(request) if self._one_request else ""
+        subject = self._rule.describe(request) if self._one_request else ""
         caller = ANONYMOUS
         try:
             caller = peer_of(context)  # named in the audit log if it tries to impersonate someone
@@ -289,7 +289,7 @@ class _Guard:
             self._writes = True  # denied reads are audited too
             self._audit(Call(self._method, caller, subject), error)
             if self._many_requests:
-                await _hear_out(request)
+                await _wait_for_first_request(request)
             raise
         if self._one_request and self._rule.is_write is not None:
             self._writes = self._rule.is_write(request)
@@ -330,7 +330,7 @@ class _Guard:
 
     def _check_request(self, caller: Caller, request: Any) -> None:
         """Checks a request, or one message of a stream, against the table and the caller's scope."""
-        if (variants := self._rule.narrow) is not None:
+        if (variants := self._rule.variants) is not None:
             _require_member(caller, variants(request), f"{self._method} ({variants.kind_of(request) or 'empty'})")
         if caller.stack_prefix:
             self._policy.check_scope(caller, self._method, request)
@@ -348,4 +348,4 @@ class _Guard:
     def _audit(self, call: Call, error: BaseException | None = None) -> None:
         entry = entry_for(call.method, call.caller, call.subject, error)
         if self._writes or entry.denied:
-            self._policy.audit(replace(entry, duration_s=time.monotonic() - self._began_s))
+            self._policy.audit(replace(entry, duration_s=time.monotonic() - self._started_s))

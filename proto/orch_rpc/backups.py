@@ -13,10 +13,10 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
 
-MARK: Final = b"orch backup 1\n"
+MAGIC: Final = b"orch backup 1\n"
 FORMAT: Final = 1
 _LENGTH: Final = struct.Struct(">I")
-_LONGEST_PART: Final = 2 * 1024 * 1024
+_MAX_PART_BYTES: Final = 2 * 1024 * 1024
 _ADVICE: Final = "use a complete file created by orch cluster backup"
 
 
@@ -33,7 +33,7 @@ class Backup:
 def write_part(stream: BinaryIO, part: control.BackupPart) -> None:
     """Appends a part, preceded by the magic string if it is the first."""
     if stream.tell() == 0:
-        stream.write(MARK)
+        stream.write(MAGIC)
     data = part.SerializeToString()
     stream.write(_LENGTH.pack(len(data)) + data)
 
@@ -44,7 +44,7 @@ def read_backup(stream: BinaryIO) -> Backup:
     Raises:
         InvalidArgument: the file is not a backup, has an unsupported format, or is truncated or damaged.
     """
-    if stream.read(len(MARK)) != MARK:
+    if stream.read(len(MAGIC)) != MAGIC:
         raise _unusable("it is not a backup of an orch cluster")
     header: control.BackupHeader | None = None
     pieces: list[bytes] = []
@@ -78,7 +78,7 @@ def _next_part(stream: BinaryIO) -> control.BackupPart:
     if len(prefix) != _LENGTH.size:
         raise _unusable("it is truncated")
     (length,) = _LENGTH.unpack(prefix)
-    if length > _LONGEST_PART:
+    if length > _MAX_PART_BYTES:
         raise _unusable("it is damaged")
     data = stream.read(length)
     if len(data) != length:

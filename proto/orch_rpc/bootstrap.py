@@ -24,7 +24,7 @@ class ClusterTrust:
     identity: Identity
 
     def __repr__(self) -> str:
-        return f"FoundedTrust({self.identity.name})"
+        return f"ClusterTrust({self.identity.name})"
 
     @property
     def worker_token(self) -> str:

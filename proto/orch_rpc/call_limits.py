@@ -17,7 +17,7 @@ import grpc
 import grpc.aio
 
 from orch_proto import defaults
-from orch_rpc.access import RULES, set_of
+from orch_rpc.access import RULES, category_of
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind, peer_of
 from orch_rpc.connection_limits import Peer, parse_peer
@@ -108,14 +108,14 @@ class CallLimits(_Interceptor):
         async def stream(requests: Any, context: Any) -> AsyncIterator[Any]:
             async with (
                 self._admitted(call, requests, context) as request,
-                aclosing(behaviour(request, context)) as answers,
+                aclosing(behaviour(request, context)) as responses,
             ):
-                async for answer in answers:
-                    yield answer
+                async for response in responses:
+                    yield response
 
         streams = handler.response_streaming
-        make: Any = grpc.stream_stream_rpc_method_handler if streams else grpc.stream_unary_rpc_method_handler
-        return make(
+        factory: Any = grpc.stream_stream_rpc_method_handler if streams else grpc.stream_unary_rpc_method_handler
+        return factory(
             stream if inspect.isasyncgenfunction(behaviour) else single,
             request_deserializer=call.parse if handler.request_streaming else None,
             response_serializer=handler.response_serializer,
@@ -132,7 +132,7 @@ class CallLimits(_Interceptor):
         if call.caller.kind in (CallerKind.LOCAL, CallerKind.MANAGER):
             yield requests if streams else call.parse(await _read(call, context))
             return
-        call.is_denied = call.path not in RULES or not set_of(call.caller) & RULES[call.path].callers
+        call.is_denied = call.path not in RULES or not category_of(call.caller) & RULES[call.path].callers
         usage = self._usage.get(owner) or self._usage.setdefault(owner, _Usage())
         if usage.calls >= defaults.CALLS_PER_CERTIFICATE:
             self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "close some of them"))
@@ -151,7 +151,7 @@ class CallLimits(_Interceptor):
 
     async def _receive(self, call: _Call, usage: _Usage, context: Any) -> bytes:
         if not call.caller.id:
-            return await _read(call, context)  # The joining port limits sizes, streams and connection lifetimes.
+            return await _read(call, context)  # The join port limits sizes, streams and connection lifetimes.
         try:
             async with asyncio.timeout(defaults.UPLOAD_TIMEOUT_MS / 1000), usage.uploads:
                 data = await _read(call, context)

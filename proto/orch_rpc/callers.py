@@ -123,20 +123,20 @@ def caller_of(context: Any) -> Caller:
     peer = peer_of(context)
     metadata = context.invocation_metadata() or ()
     if users := [value for key, value in metadata if key == ACT_AS_KEY]:
-        peer = _lowered(users, peer)
+        peer = _acting_user(users, peer)
     forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
     if not forwarded:
         return peer
     if peer.kind is not CallerKind.MANAGER:
         raise PermissionDenied("cannot accept the call", f"only managers may forward calls, and {peer} is not one")
-    return _named(forwarded, peer)
+    return _parse_caller(forwarded, peer)
 
 
-def _lowered(values: list[bytes], peer: Caller) -> Caller:
+def _acting_user(values: list[bytes], peer: Caller) -> Caller:
     what = "cannot act as another user"
     if peer.kind is not CallerKind.LOCAL:
         raise PermissionDenied(what, f"{peer} is not connected to the manager's Unix socket")
-    user = _named(values, peer)
+    user = _parse_caller(values, peer)
     if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
         raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
     return replace(user, address=peer.address)
@@ -161,8 +161,8 @@ def _identity_of(context: Any) -> Caller:
         raise Unauthenticated(what, "the connection is not encrypted", "connect to a manager's TLS port")
     if connection.get("ssl_tls_version") != [_TLS_VERSION]:
         raise Unauthenticated(what, "the connection does not use TLS 1.3", "use a client that supports it")
-    shown = connection.get("x509_pem_cert")
-    return certificate_caller(bytes(shown[0])) if shown else ANONYMOUS
+    presented = connection.get("x509_pem_cert")
+    return certificate_caller(bytes(presented[0])) if presented else ANONYMOUS
 
 
 @lru_cache(maxsize=_KNOWN_CERTIFICATES)
@@ -187,7 +187,7 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
     )
 
 
-def _named(values: list[bytes], manager: Caller) -> Caller:
+def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
     """Parses the caller from the metadata of a forwarded call."""
     refused = PermissionDenied("cannot accept the call", f"{manager} forwarded a call with invalid caller metadata")
     if len(values) != 1 or len(values[0]) > _MAX_FORWARDED_BYTES:

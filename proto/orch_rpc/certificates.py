@@ -191,7 +191,7 @@ class Authority:
         request = _load_request(request_pem)
         root = parse(self.certificate_pem)
         key = _load_key(self.key_pem)
-        ends = min(_time(now_unix_ms + lifetime_ms), root.not_valid_after_utc)
+        not_after = min(_time(now_unix_ms + lifetime_ms), root.not_valid_after_utc)
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if subject.role.is_node:
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
@@ -202,7 +202,7 @@ class Authority:
             .public_key(request.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(_time(now_unix_ms - defaults.CERTIFICATE_BACKDATE_MS))
-            .not_valid_after(ends)
+            .not_valid_after(not_after)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(ca=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
@@ -221,8 +221,8 @@ class Authority:
             subject=theirs.subject,
             issuer=ours.subject,
             key=_load_key(other.key_pem).public_key(),
-            begins=theirs.not_valid_before_utc,
-            ends=min(theirs.not_valid_after_utc, ours.not_valid_after_utc),
+            not_before=theirs.not_valid_before_utc,
+            not_after=min(theirs.not_valid_after_utc, ours.not_valid_after_utc),
         )
         key = _load_key(self.key_pem)
         builder = builder.add_extension(
@@ -244,8 +244,8 @@ def new_authority(
         subject=name,
         issuer=name,
         key=key.public_key(),
-        begins=_time(now_unix_ms - defaults.CERTIFICATE_BACKDATE_MS),
-        ends=_time(now_unix_ms + lifetime_ms),
+        not_before=_time(now_unix_ms - defaults.CERTIFICATE_BACKDATE_MS),
+        not_after=_time(now_unix_ms + lifetime_ms),
     )
     return Authority(_to_pem(builder.sign(key, hashes.SHA256())), key_pem)
 
@@ -255,8 +255,8 @@ def _authority_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
-    begins: dt.datetime,
-    ends: dt.datetime,
+    not_before: dt.datetime,
+    not_after: dt.datetime,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -264,8 +264,8 @@ def _authority_builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(ends)
+        .not_valid_before(not_before)
+        .not_valid_after(not_after)
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
         .add_extension(_key_usage(ca=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
@@ -407,10 +407,10 @@ def digests(bundle_pem: bytes) -> set[str]:
 
 def bundle_digest(bundle_pem: bytes) -> str:
     """Returns a digest of a set of roots that is independent of their order and formatting."""
-    together = hashes.Hash(hashes.SHA256())
+    hasher = hashes.Hash(hashes.SHA256())
     for fingerprint in sorted(each.fingerprint(hashes.SHA256()) for each in parse_all(bundle_pem)):
-        together.update(fingerprint)
-    return together.finalize().hex()
+        hasher.update(fingerprint)
+    return hasher.finalize().hex()
 
 
 def first(bundle_pem: bytes) -> bytes:

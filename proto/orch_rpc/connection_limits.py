@@ -34,7 +34,7 @@ Peer = tuple[str, int]
 
 
 def parse_peer(text: str) -> Peer:
-    """Parses a peer in gRPC's notation ("ipv4:10.0.0.1:5000"). Returns ("", 0) for a unix socket."""
+    """Parses a peer in gRPC's notation ("ipv4:10.0.0.1:5000"). Returns ("", 0) for a Unix socket."""
     kind, _, rest = unquote(text).partition(":")
     if kind not in ("ipv4", "ipv6"):
         return "", 0

@@ -170,9 +170,9 @@ def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> Orch
     if "\n" in details or not doing:
         return _from_parts(kind, details or code.name.lower().replace("_", " "))
     if code is grpc.StatusCode.UNAVAILABLE:
-        told = explain_connection(details)
-        if told is not None:
-            return kind(f"cannot {doing}", *told)
+        explanation = explain_connection(details)
+        if explanation is not None:
+            return kind(f"cannot {doing}", *explanation)
         return kind(
             f"cannot {doing}",
             details or "no response",

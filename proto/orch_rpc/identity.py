@@ -33,7 +33,7 @@ RESTORE_OR_LEAVE: Final = (
 )
 REJOIN: Final = (
     "join again with a token (orch cluster join --token TOKEN HOST:2377; print one on a manager with "
-    "orch cluster token worker): the node keeps its id and its volumes"
+    "orch cluster token worker): the node keeps its ID and its volumes"
 )
 
 
@@ -90,10 +90,10 @@ class Identity:
             Unauthenticated: the certificate has expired.
         """
         now = _now_unix_ms() if now_unix_ms is None else now_unix_ms
-        ended = self.facts.not_after_unix_ms
-        if now < ended:
+        expiry_ms = self.facts.not_after_unix_ms
+        if now < expiry_ms:
             return
-        day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ended / 1000))
+        day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry_ms / 1000))
         if self.role.is_node:
             raise Unauthenticated(
                 f"cannot connect to the cluster as node {self.name}", f"its certificate expired on {day}", REJOIN
@@ -116,7 +116,7 @@ class IdentityStore:
         self._link = state_dir / DIRECTORY_NAME
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The directory that contains `node.crt`, `node.key` and `root.crt`."""
         return self._link
 
@@ -130,9 +130,9 @@ class IdentityStore:
             generation = self.generation()
             if not generation:
                 return None
-            folder = self._link.parent / generation
+            directory = self._link.parent / generation
             try:
-                parts = [_read(folder / name) for name in (_CERTIFICATE, _KEY, _ROOTS)]
+                parts = [_read(directory / name) for name in (_CERTIFICATE, _KEY, _ROOTS)]
             except FileNotFoundError as error:
                 if self.generation() != generation:
                     continue
@@ -166,21 +166,21 @@ class IdentityStore:
         """
         self.generation()  # raises if the path is not a symbolic link
         parent = self._link.parent
-        folder = parent / f"{DIRECTORY_NAME}-{secrets.token_hex(8)}"
-        aside = parent / f"{folder.name}.link"
-        folder.mkdir(mode=0o700)
+        directory = parent / f"{DIRECTORY_NAME}-{secrets.token_hex(8)}"
+        new_link = parent / f"{directory.name}.link"
+        directory.mkdir(mode=0o700)
         try:
-            write_file(folder / _CERTIFICATE, identity.certificate_pem)
-            write_file(folder / _KEY, identity.key_pem)
-            write_file(folder / _ROOTS, identity.roots_pem)
-            aside.symlink_to(folder.name)
-            aside.rename(self._link)
+            write_file(directory / _CERTIFICATE, identity.certificate_pem)
+            write_file(directory / _KEY, identity.key_pem)
+            write_file(directory / _ROOTS, identity.roots_pem)
+            new_link.symlink_to(directory.name)
+            new_link.rename(self._link)
         except BaseException:
-            aside.unlink(missing_ok=True)
-            shutil.rmtree(folder, ignore_errors=True)
+            new_link.unlink(missing_ok=True)
+            shutil.rmtree(directory, ignore_errors=True)
             raise
         sync_directory(parent)
-        self._remove_others(keep=folder.name)
+        self._remove_others(keep=directory.name)
 
     def forget(self) -> None:
         """Removes the identity when the node leaves its cluster."""
@@ -189,11 +189,11 @@ class IdentityStore:
 
     def _remove_others(self, *, keep: str) -> None:
         """Removes old identities and the leftovers of interrupted writes."""
-        for folder in self._link.parent.glob(f"{DIRECTORY_NAME}-*"):
-            if folder.is_symlink():
-                folder.unlink(missing_ok=True)
-            elif folder.name != keep:
-                shutil.rmtree(folder, ignore_errors=True)
+        for directory in self._link.parent.glob(f"{DIRECTORY_NAME}-*"):
+            if directory.is_symlink():
+                directory.unlink(missing_ok=True)
+            elif directory.name != keep:
+                shutil.rmtree(directory, ignore_errors=True)
 
     def _unusable(self, why: str) -> FailedPrecondition:
         return FailedPrecondition(f"cannot use the identity in {self._link}", why, RESTORE_OR_LEAVE)

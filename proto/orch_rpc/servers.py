@@ -47,7 +47,7 @@ def _ignore_call(_method: str, _code: str, _duration_s: float) -> None:
     """Does nothing. This is the default observer."""
 
 
-class _Guard:
+class _ErrorMapper:
     """A wrapper that converts a handler's exceptions to statuses and reports the outcome to an observer."""
 
     def __init__(self, method: str, observer: CallObserver) -> None:
@@ -92,10 +92,10 @@ class _Guard:
     ) -> AsyncIterator[Any]:
         """Runs a handler that is an asynchronous generator."""
         started, code = time.monotonic(), "OK"
-        answers = behaviour(request, context)
+        responses = behaviour(request, context)
         try:
-            async for answer in answers:
-                yield answer
+            async for response in responses:
+                yield response
         except (asyncio.CancelledError, GeneratorExit):
             code = "CANCELLED"
             raise
@@ -103,8 +103,8 @@ class _Guard:
             code = error.code.name if isinstance(error, OrchError) else "INTERNAL"
             await self._abort(context, error)
         finally:
-            if inspect.isasyncgen(answers):
-                await answers.aclose()
+            if inspect.isasyncgen(responses):
+                await responses.aclose()
             self._observer(self._method, code, time.monotonic() - started)
 
 
@@ -123,16 +123,16 @@ class ErrorInterceptor(_Interceptor):
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
-        guard = _Guard(str(handler_call_details.method), self._observer)
+        mapper = _ErrorMapper(str(handler_call_details.method), self._observer)
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             # grpc.aio inspects the type of the function, which a partial would hide.
             async def single(request: Any, context: Any) -> Any:
-                return await guard.single(behaviour, request, context)
+                return await mapper.single(behaviour, request, context)
 
             async def stream(request: Any, context: Any) -> AsyncIterator[Any]:
-                async for answer in guard.stream(behaviour, request, context):
-                    yield answer
+                async for response in mapper.stream(behaviour, request, context):
+                    yield response
 
             return stream if inspect.isasyncgenfunction(behaviour) else single
 
@@ -150,13 +150,13 @@ def with_behaviour(handler: Any, wrap: Callable[[Callable[[Any, Any], Any]], Cal
         behaviour = handler.stream_stream if handler.response_streaming else handler.stream_unary
     else:
         behaviour = handler.unary_stream if handler.response_streaming else handler.unary_unary
-    make: Any = {
+    factory: Any = {
         (False, False): grpc.unary_unary_rpc_method_handler,
         (False, True): grpc.unary_stream_rpc_method_handler,
         (True, False): grpc.stream_unary_rpc_method_handler,
         (True, True): grpc.stream_stream_rpc_method_handler,
     }[(bool(handler.request_streaming), bool(handler.response_streaming))]
-    return make(
+    return factory(
         wrap(behaviour),
         request_deserializer=handler.request_deserializer,
         response_serializer=handler.response_serializer,
@@ -261,7 +261,7 @@ async def start_on_unix_socket(server: grpc.aio.Server, path: Path, *, mode: int
         AlreadyExists: the socket is in use.
         FailedPrecondition: the path cannot be used.
     """
-    _make_way(path)
+    _prepare_socket_path(path)
     try:
         server.add_insecure_port(f"unix:{path}")
         await server.start()
@@ -277,7 +277,7 @@ def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.s
         AlreadyExists: the socket is in use.
         FailedPrecondition: the path cannot be used.
     """
-    _make_way(path)
+    _prepare_socket_path(path)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(str(path))
@@ -286,11 +286,11 @@ def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.s
     except OSError as error:
         listener.close()
         raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the directory and its owner") from error
-    listener.setblocking(False)  # noqa: FBT003 -- the library's
+    listener.setblocking(False)  # noqa: FBT003 -- positional-only parameter
     return listener
 
 
-def _make_way(path: Path) -> None:
+def _prepare_socket_path(path: Path) -> None:
     if len(os.fsencode(path)) > 107:
         raise FailedPrecondition(
             f"cannot listen on {path}", "a Unix socket path is limited to 107 bytes", "use a shorter directory name"

@@ -201,15 +201,15 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
         Unauthenticated: the manager belongs to another cluster.
     """
     what = f"cannot join through {address}"
-    shown = await asyncio.to_thread(_shown_certificate, address.for_joining, what)
+    presented = await asyncio.to_thread(_server_certificate, address.for_joining, what)
     # The server's own certificate is trusted for this one call only. The digest check below verifies the result.
-    async with joining_channel(address, shown.encode()) as channel:
+    async with joining_channel(address, presented.encode()) as channel:
         with rpc_errors(f"ask {address} for the cluster's root certificate"):
-            answer = await CAStub(channel).GetRootCertificate(
+            response = await CAStub(channel).GetRootCertificate(
                 ca.GetRootCertificateRequest(digest=root_digest), timeout=_CONNECT_TIMEOUT_S
             )
     try:
-        root = first(answer.certificate_pem)
+        root = first(response.certificate_pem)
     except InvalidArgument as error:
         raise Unavailable(what, "the server is not an orch manager", "check the address") from error
     if digest(root) != root_digest:
@@ -222,7 +222,7 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
     return root
 
 
-def _shown_certificate(address: Address, what: str) -> str:
+def _server_certificate(address: Address, what: str) -> str:
     """Returns the certificate that a server presents, in PEM format, without verifying it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -235,13 +235,13 @@ def _shown_certificate(address: Address, what: str) -> str:
             socket.create_connection((address.host, address.port), timeout=_CONNECT_TIMEOUT_S) as connection,
             context.wrap_socket(connection, server_hostname=MANAGER_SERVER_NAME) as encrypted,
         ):
-            shown = encrypted.getpeercert(binary_form=True)
+            presented = encrypted.getpeercert(binary_form=True)
     except ssl.SSLError as error:
         raise Unavailable(what, f"the server does not support TLS 1.3 ({error.reason})", advice) from error
     except TimeoutError as error:
         raise Unavailable(what, f"no response within {_CONNECT_TIMEOUT_S:g} s", advice) from error
     except OSError as error:
         raise Unavailable(what, error.strerror or str(error), advice) from error
-    if shown is None:
+    if presented is None:
         raise Unavailable(what, "the server presented no certificate", advice)
-    return ssl.DER_cert_to_PEM_cert(shown)
+    return ssl.DER_cert_to_PEM_cert(presented)

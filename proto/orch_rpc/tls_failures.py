@@ -57,7 +57,7 @@ def explain_connection(details: str) -> tuple[str, str] | None:
     """
     if "failed to connect to all addresses" not in details or not ("ipv4:" in details or "ipv6:" in details):
         return None
-    return next((told for words, told in _REASONS if words in details), None)
+    return next((explanation for words, explanation in _REASONS if words in details), None)
 
 
 def never_connected(details: str) -> bool:

@@ -62,9 +62,9 @@ def parse_token(text: str) -> JoinToken:
     return JoinToken(root_digest=f"{digest:064x}", secret=match.group(2))
 
 
-def secrets_match(given: str, kept: str) -> bool:
+def secrets_match(candidate: str, expected: str) -> bool:
     """Compares two secrets in constant time. An empty secret matches nothing."""
-    return bool(kept) and hmac.compare_digest(given.encode(), kept.encode())
+    return bool(expected) and hmac.compare_digest(candidate.encode(), expected.encode())
 
 
 def _to_base36(number: int, digits: int) -> str:

@@ -137,7 +137,7 @@ def test_without_its_device_nothing_leaves(pair: Pair) -> None:
 
 
 def test_a_node_that_does_not_answer_is_named(pair: Pair) -> None:
-    """As when its port is closed, or its key is another one than was told."""
+    """As when its port is closed, or does not match the private key than was told."""
     assert until(pair.asked) == SECRET
     assert pair.clients[0].status()["silent_nodes"] == []
     pair.clients[0].encryption_keys_set([NodeKey(B, "ab" * 32)])

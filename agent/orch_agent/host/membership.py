@@ -72,7 +72,7 @@ class NodeStateFile:
         """Like `load`, but also raises FailedPrecondition if a member's certificate is missing or damaged."""
         membership = self.load()
         if membership is not None and identities.load() is None:
-            raise FailedPrecondition(f"cannot read {identities.folder}", "it is missing", RESTORE_OR_LEAVE)
+            raise FailedPrecondition(f"cannot read {identities.directory}", "it is missing", RESTORE_OR_LEAVE)
         return membership
 
     def set_manager_state_aside(self) -> list[str]:

@@ -85,7 +85,7 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
 
 
 class StackScope:
-    """Checks requests of limited users: `orch_rpc.authorization.Policy.check_scope`.
+    """Checks requests of limited users: `orch_rpc.authorization.ServerPolicy.check_scope`.
 
     Args:
         reader: the store.

@@ -1,7 +1,7 @@
 """Nodes whose certificates say more than is true: removed ones, and managers that became workers.
 
 A certificate cannot be called back; so every manager keeps the ids of removed nodes until their certificates expire,
-and looks at what a manager's node was issued last (`orch_rpc.authorization.Policy`).
+and looks at what a manager's node was issued last (`orch_rpc.authorization.ServerPolicy`).
 """
 
 from __future__ import annotations

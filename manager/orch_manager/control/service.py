@@ -28,7 +28,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
 from orch_proto.objects_pb2 import Node
-from orch_rpc.access import Callers, set_of
+from orch_rpc.access import Callers, category_of
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import CallerKind
@@ -99,7 +99,7 @@ class ControlService(ControlServicer):
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
         """Says what a deploy would do."""
         del context
-        may_deploy = bool(set_of(current_call().caller) & Callers.DEPLOYERS)
+        may_deploy = bool(category_of(current_call().caller) & Callers.DEPLOYERS)
         return await self._stacks.plan(request, read_only=not may_deploy)
 
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:

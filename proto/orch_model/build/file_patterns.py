@@ -22,9 +22,9 @@ PATTERNS_MAX = 1000
 RULES_MAX = 100_000
 PATTERN_CHARACTERS_MAX = 4096
 #: Maximum number of alternatives that a line expands to. Each `**` inside a name doubles them.
-_WAYS_MAX = 8
-_DEEP = re.compile(r"(?<!\\)\*\*+")
-_WILD = re.compile(r"[*?\[\\]")
+_ALTERNATIVES_MAX = 8
+_DOUBLE_STAR = re.compile(r"(?<!\\)\*\*+")
+_WILDCARD = re.compile(r"[*?\[\\]")
 _NAME_ENDS = r"(?=/|\Z)"
 
 
@@ -34,7 +34,7 @@ class PatternError(ValueError):
 
 def has_wildcard(path: str) -> bool:
     """Returns whether a COPY source is a pattern."""
-    return bool(_WILD.search(path))
+    return bool(_WILDCARD.search(path))
 
 
 def component_regex(pattern: str) -> re.Pattern[str]:
@@ -53,17 +53,20 @@ def shell_regex(pattern: str, *, longest: bool) -> re.Pattern[str]:
         pattern: the pattern, with escapes already removed.
         longest: whether to match as much as possible instead of as little.
     """
-    pieces = ["".join("." if one == "?" else re.escape(one) for one in piece) for piece in pattern.split("*")]
-    return re.compile(_joined(pieces, ".", longest=longest), re.DOTALL)
+    pieces = [
+        "".join("." if character == "?" else re.escape(character) for character in piece)
+        for piece in pattern.split("*")
+    ]
+    return re.compile(_join_pieces(pieces, ".", longest=longest), re.DOTALL)
 
 
-def _joined(pieces: list[str], any_character: str, *, longest: bool = True) -> str:
+def _join_pieces(pieces: list[str], any_character: str, *, longest: bool = True) -> str:
     """Joins the pieces between stars. Only the last piece may match beyond its first occurrence."""
     if len(pieces) == 1:
         return pieces[0]
     first, *middle, last = pieces
-    held = "".join(f"(?>{any_character}*?{piece})" for piece in middle if piece)
-    return f"{first}{held}{any_character}{'*' if longest else '*?'}{last}"
+    atomic = "".join(f"(?>{any_character}*?{piece})" for piece in middle if piece)
+    return f"{first}{atomic}{any_character}{'*' if longest else '*?'}{last}"
 
 
 def _component(pattern: str) -> str:
@@ -87,7 +90,7 @@ def _component(pattern: str) -> str:
             index += 1
         else:
             pieces[-1] += re.escape(character)
-    return _joined(pieces, "[^/]")
+    return _join_pieces(pieces, "[^/]")
 
 
 def _bracket(pattern: str, index: int) -> tuple[str, int]:
@@ -188,35 +191,37 @@ def path_regex(parts: list[str]) -> re.Pattern[str]:
     Raises:
         PatternError: a bracket expression is unclosed or empty, or names contain too many `**`.
     """
-    ways: list[list[str]] = [[]]
+    alternatives: list[list[str]] = [[]]
     for part in parts:
-        ways = [[*way, *more] for way in ways for more in _spelled_out(part)]
-        if len(ways) > _WAYS_MAX:
+        alternatives = [[*prefix, *expansion] for prefix in alternatives for expansion in _expand_double_stars(part)]
+        if len(alternatives) > _ALTERNATIVES_MAX:
             raise PatternError(f"{part[:50]!r} has too many ** within names; write them between slashes")
-    return re.compile("|".join(map(_way, ways)), re.DOTALL)
+    return re.compile("|".join(map(_alternative_regex, alternatives)), re.DOTALL)
 
 
-def _spelled_out(part: str) -> list[list[str]]:
+def _expand_double_stars(part: str) -> list[list[str]]:
     """Expands `**` within a name: `a**b` to `ab` and `a*/**/b`, `**b` to `**/*b`, and `a**` to `a*`."""
     if part.strip("*") == "":
         return [["**" if len(part) > 1 else part]]
-    first, *rest = _DEEP.split(part)
-    ways = [[first]]
+    first, *rest = _DOUBLE_STAR.split(part)
+    alternatives = [[first]]
     if not first:
-        ways, rest = [["**", f"*{rest[0]}"]], rest[1:]
+        alternatives, rest = [["**", f"*{rest[0]}"]], rest[1:]
     for piece in rest:
         if not piece:
-            ways = [[*way[:-1], f"{way[-1]}*"] for way in ways]
+            alternatives = [[*prefix[:-1], f"{prefix[-1]}*"] for prefix in alternatives]
         else:
-            ways = [
-                more for way in ways for more in ([*way[:-1], way[-1] + piece], [*way[:-1], f"{way[-1]}*", "**", piece])
+            alternatives = [
+                expansion
+                for prefix in alternatives
+                for expansion in ([*prefix[:-1], prefix[-1] + piece], [*prefix[:-1], f"{prefix[-1]}*", "**", piece])
             ]
-        if len(ways) > _WAYS_MAX:
+        if len(alternatives) > _ALTERNATIVES_MAX:
             break
-    return ways
+    return alternatives
 
 
-def _way(components: list[str]) -> str:
+def _alternative_regex(components: list[str]) -> str:
     """Returns the regular expression for one alternative. Text between two `**` commits to its first occurrence."""
     runs: list[list[str]] = [[]]
     for component in components:
@@ -228,5 +233,5 @@ def _way(components: list[str]) -> str:
     if not others:
         return first
     *middle, last = others
-    held = "".join(f"(?>(?:[^/]*/)*?{run}/)" for run in middle if run)
-    return (f"{first}/" if first else "") + held + (f"(?:[^/]*/)*?{last}" if last else ".")
+    atomic = "".join(f"(?>(?:[^/]*/)*?{run}/)" for run in middle if run)
+    return (f"{first}/" if first else "") + atomic + (f"(?:[^/]*/)*?{last}" if last else ".")

@@ -35,13 +35,13 @@ def without_credentials(url: str) -> str:
     return re.sub(r"^(https?://)[^/]*@", r"\1", url)
 
 
-def parse(word: str) -> GitSource:
+def parse(text: str) -> GitSource:
     """Splits `URL[#REF[:DIR]]`.
 
     Raises:
         GitError: the reference or the directory is invalid.
     """
-    url, _, fragment = word.partition("#")
+    url, _, fragment = text.partition("#")
     ref, _, folder = fragment.partition(":")
     if ref and not _REF.match(ref):
         raise GitError(f"{ref!r} is not a valid branch, tag or commit; write URL#REF:DIR")
@@ -59,20 +59,28 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
     """
     environment = {name: value for name, value in environment.items() if name not in _REPOSITORY_VARIABLES} | _SETTINGS
 
-    def git(*words: str) -> str:
+    def git(*arguments: str) -> str:
         # No shell is involved, and no user input can be mistaken for an option.
-        command = ["git", "-C", str(target), "-c", f"core.hooksPath={os.devnull}", *_login_options(source.url), *words]
+        command = [
+            "git",
+            "-C",
+            str(target),
+            "-c",
+            f"core.hooksPath={os.devnull}",
+            *_credential_options(source.url),
+            *arguments,
+        ]
         try:
-            ran = subprocess.run(
+            result = subprocess.run(
                 command, env=environment, capture_output=True, check=False, timeout=TIMEOUT_S, umask=0o022
             )
         except subprocess.TimeoutExpired:
             raise GitError(f"git took more than {TIMEOUT_S:g} s; clone it yourself") from None
-        if ran.returncode != 0:
-            lines = ran.stderr.decode("utf-8", "replace").strip().splitlines()
+        if result.returncode != 0:
+            lines = result.stderr.decode("utf-8", "replace").strip().splitlines()
             why = next((line for line in lines if line.startswith(("fatal:", "error:"))), " ".join(lines[-1:]))
             raise GitError(f"git says: {why[:500]}; check the address, and the branch, tag or commit")
-        return ran.stdout.decode("utf-8", "replace").strip()
+        return result.stdout.decode("utf-8", "replace").strip()
 
     git("init", "--quiet", "--initial-branch=main")
     git("remote", "add", "--", "origin", without_credentials(source.url))
@@ -87,7 +95,7 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
                 path.unlink()
 
 
-def _login_options(url: str) -> list[str]:
+def _credential_options(url: str) -> list[str]:
     """Returns options that pass the URL's credentials to git without storing them in `.git`, and thus in an image."""
     server = "/".join(url.split("/")[:3]) + "/"
     if server == without_credentials(server):
@@ -97,9 +105,9 @@ def _login_options(url: str) -> list[str]:
 
 def _fetch_ref(git: Callable[..., str], ref: str) -> str:
     """Fetches one commit, without history if the server supports that. Returns its local name."""
-    wanted = ref or "HEAD"
+    refspec = ref or "HEAD"
     try:
-        git("fetch", "--quiet", "--depth=1", "--no-tags", "origin", wanted)
+        git("fetch", "--quiet", "--depth=1", "--no-tags", "origin", refspec)
     except GitError as error:
         if _COMMIT.match(ref):
             # Some servers refuse to send a single commit, so fetch all branches.
@@ -107,5 +115,5 @@ def _fetch_ref(git: Callable[..., str], ref: str) -> str:
             return ref
         if "shallow" not in str(error):
             raise
-        git("fetch", "--quiet", "--no-tags", "origin", wanted)  # from a plain file server
+        git("fetch", "--quiet", "--no-tags", "origin", refspec)  # from a plain file server
     return "FETCH_HEAD"

@@ -41,10 +41,10 @@ ENTRIES_MAX = 200_000
 CONTEXT_BYTES_MAX = 4 * 1024**3
 DOCKERFILE_BYTES_MAX = 1024 * 1024
 
-_HEAD_BYTES = 5
+_HEADER_BYTES = 5
 
 
-class SessionBroken(Exception):  # noqa: N818 -- it says what happened
+class SessionBroken(Exception):  # noqa: N818 -- the name is clear without a suffix
     """The peer has disconnected or violated the protocol."""
 
 
@@ -70,7 +70,7 @@ class BuildSession:
             SessionBroken: the peer has disconnected.
         """
         try:
-            self._connection.sendall(kind + len(content).to_bytes(_HEAD_BYTES - 1, "big") + content)
+            self._connection.sendall(kind + len(content).to_bytes(_HEADER_BYTES - 1, "big") + content)
         except OSError as error:
             raise SessionBroken(f"the connection was lost: {error.strerror}") from error
 
@@ -84,11 +84,11 @@ class BuildSession:
         Raises:
             SessionBroken: the stream has ended, or the frame is invalid.
         """
-        head = self._take(_HEAD_BYTES)
-        length = int.from_bytes(head[1:], "big")
+        header = self._read_exactly(_HEADER_BYTES)
+        length = int.from_bytes(header[1:], "big")
         if length > FRAME_BYTES_MAX:
             raise SessionBroken("the peer sent an invalid frame; check that both sides run the same version")
-        return head[:1], self._take(length)
+        return header[:1], self._read_exactly(length)
 
     def expect(self, kind: bytes) -> Any:
         """Returns the parsed JSON of the next frame, which must have the given type.
@@ -103,13 +103,13 @@ class BuildSession:
             )
         return parse_json(content)
 
-    def _take(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         buffer = self._buffer
         while len(buffer) < count:
             try:
                 data = self._connection.recv(max(65536, min(count - len(buffer), PART_BYTES)))
             except OSError as error:
-                raise SessionBroken(f"the other side has gone: {error.strerror or 'it is silent'}") from error
+                raise SessionBroken(f"the other side has gone: {error.strerror or 'timed out'}") from error
             if not data:
                 raise SessionBroken("the peer closed the connection")
             buffer += data
@@ -130,9 +130,9 @@ class FailureFinder:
         """Consumes the next bytes of the stream."""
         buffer = self._buffer
         buffer += data
-        while len(buffer) >= (end := _HEAD_BYTES + int.from_bytes(buffer[1:_HEAD_BYTES], "big")):
+        while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")):
             if buffer[:1] == FAILURE:
-                self.failure = parse_json(bytes(buffer[_HEAD_BYTES:end]))
+                self.failure = parse_json(bytes(buffer[_HEADER_BYTES:end]))
             del buffer[:end]
 
 

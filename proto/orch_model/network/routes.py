@@ -21,21 +21,23 @@ def _is_relevant(route: Subnet) -> bool:
 
 
 def _outermost(routes: Iterable[Subnet]) -> list[Subnet]:
-    kept: list[Subnet] = []
+    prefixes: list[Subnet] = []
     for route in sorted(routes, key=lambda each: (each.version, int(each.network_address), each.prefixlen)):
-        if not kept or route.network_address not in kept[-1]:
-            kept.append(route)
-    return kept
+        if not prefixes or route.network_address not in prefixes[-1]:
+            prefixes.append(route)
+    return prefixes
 
 
 def summarize(routes: Iterable[Subnet]) -> list[str]:
     """Returns at most `defaults.NODE_ROUTES` sorted prefixes that cover all relevant routes."""
-    kept = _outermost(filter(_is_relevant, routes))
-    while len(kept) > defaults.NODE_ROUTES:
+    prefixes = _outermost(filter(_is_relevant, routes))
+    while len(prefixes) > defaults.NODE_ROUTES:
         # Widen the most specific routes first. Prefix lengths of the two families are compared as fractions.
-        longest = max(each.prefixlen / each.max_prefixlen for each in kept)
-        kept = _outermost(each.supernet() if each.prefixlen / each.max_prefixlen == longest else each for each in kept)
-    return [str(route) for route in kept]
+        longest = max(each.prefixlen / each.max_prefixlen for each in prefixes)
+        prefixes = _outermost(
+            each.supernet() if each.prefixlen / each.max_prefixlen == longest else each for each in prefixes
+        )
+    return [str(route) for route in prefixes]
 
 
 def nodes_by_route(nodes: Iterable[Node]) -> dict[Subnet, list[str]]:

@@ -23,7 +23,7 @@ _HELPER_TIMEOUT_S = 20.0
 #: The key under which Docker stores the credentials for Docker Hub.
 _HUB_KEY = "https://index.docker.io/v1/"
 #: A helper returns this user name when the secret is an identity token.
-_TOKEN_USER = "<token>"  # noqa: S105 -- a name, no secret
+_TOKEN_USER = "<token>"  # noqa: S105 -- not a secret
 
 
 class DockerConfigError(Exception):
@@ -88,16 +88,16 @@ def _from_helper(name: str, key: str) -> Credentials | None:
     if not _HELPER_NAME.match(name):
         raise DockerConfigError(f"cannot run the credential helper {program!r}: it is not a valid program name")
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [program, "get"], input=key.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise DockerConfigError(f"cannot run the credential helper {program}: {error}; install or remove it") from error
-    if done.returncode != 0:
+    if result.returncode != 0:
         return None  # helpers fail for unknown registries
     try:
-        answer = json.loads(done.stdout[:_FILE_BYTES])
-        username, secret = str(answer["Username"]), str(answer["Secret"])
+        response = json.loads(result.stdout[:_FILE_BYTES])
+        username, secret = str(response["Username"]), str(response["Secret"])
     except (ValueError, KeyError, TypeError):
         raise DockerConfigError(f"the credential helper {program} returned invalid output; fix or remove it") from None
     return Credentials(identity_token=secret) if username == _TOKEN_USER else Credentials(username, secret)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-class _Wish:
+class _ScannerOptions:
     """The default options that `json.JSONDecoder` passes to its scanner."""
 
     strict = True
@@ -32,7 +32,7 @@ def dumps(value: object) -> bytes:
         encode: Any = make_encoder(None, None, encode_basestring_ascii, None, ":", ",", False, False, False)  # type: ignore[arg-type]  # noqa: FBT003
         return "".join(encode(value, 0)).encode("ascii")
     except Exception:
-        import json  # noqa: PLC0415 -- slow
+        import json  # noqa: PLC0415 -- slow to import
 
         return json.dumps(value, separators=(",", ":"), allow_nan=False).encode("ascii")
 
@@ -47,11 +47,11 @@ def loads(content: bytes) -> Any:
         from _json import make_scanner  # noqa: PLC0415 -- not every Python has it
 
         text = content.decode("ascii")
-        value, end = make_scanner(_Wish)(text, 0)  # type: ignore[arg-type]
+        value, end = make_scanner(_ScannerOptions)(text, 0)  # type: ignore[arg-type]
         if end == len(text):
             return value
-    except Exception:  # noqa: S110 -- the whole module says what is wrong
+    except Exception:  # noqa: S110 -- the fallback reports the error
         pass
-    import json  # noqa: PLC0415 -- slow
+    import json  # noqa: PLC0415 -- slow to import
 
     return json.loads(content)

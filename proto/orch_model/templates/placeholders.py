@@ -33,7 +33,7 @@ FACTS: Final = frozenset(
 #: RFC 1035, section 2.3.4.
 _DNS_LABEL_BYTES: Final = 63
 _ANY = re.compile(r"\{\{.*?\}\}")
-_OURS = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
+_ORCH_FIELD = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
 _PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
 _LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}\}""")
 
@@ -67,7 +67,7 @@ def fill_in(text: str, value: str) -> str:
 def _render(text: str, lookup: Lookup) -> str | None:
     """Renders text that uses orch's fields and is a valid template as a whole. Returns None for any other text."""
     try:
-        return Templates(FACTS).render(text, lookup) if _OURS.search(text) else None
+        return Templates(FACTS).render(text, lookup) if _ORCH_FIELD.search(text) else None
     except TemplateError:
         return None
 
@@ -89,7 +89,7 @@ def first_unknown_placeholder(text: str) -> str:
         return ""
     for match in _ANY.finditer(text):
         known = _PLACEHOLDER.fullmatch(match[0])
-        if _OURS.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
+        if _ORCH_FIELD.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
             return match[0]
     return ""
 

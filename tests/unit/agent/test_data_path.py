@@ -87,9 +87,9 @@ def test_a_port_that_another_program_has() -> None:
         for asked in (port, port - 1):
             with pytest.raises(InvalidArgument, match=f"{port}/udp is taken on this host"):
                 refuse_port(asked)
-    with pytest.raises(InvalidArgument, match="are given to services"):
+    with pytest.raises(InvalidArgument, match="are reserved for dynamic"):
         refuse_port(30_000)
-    with pytest.raises(InvalidArgument, match="1024 to 49151 are possible"):
+    with pytest.raises(InvalidArgument, match="in the range 1024 to 49151"):
         refuse_port(53)
 
 

@@ -57,5 +57,5 @@ def test_managers_know_what_nodes_know() -> None:
     assert set(facts_of(objects.Task(), NODE)) == files.FACTS
     assert files.template_problem(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
     for text in (b"{{range .Service.Labels}}x{{end}}", b"{{.Task.Nothing}}", b'{{secret "a" | upper}}'):
-        assert "no placeholder" in files.template_problem(text)
+        assert "not a supported placeholder" in files.template_problem(text)
     assert "UTF-8" in files.template_problem(b"\xff")

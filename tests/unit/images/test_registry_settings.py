@@ -85,7 +85,7 @@ echo '{"Username":"ann","Secret":"s"}'
     path = login_file(tmp_path, {"credsStore": "test"})
     assert credentials.find("a.example", path) == Credentials("ann", "s")
     assert credentials.find("b.example", path) is None
-    with pytest.raises(SettingsInvalid, match="no name of a program"):
+    with pytest.raises(SettingsInvalid, match="not a valid program name"):
         credentials.find("a.example", login_file(tmp_path, {"credsStore": "../evil"}))
     with pytest.raises(SettingsInvalid, match="cannot run"):
         credentials.find("a.example", login_file(tmp_path, {"credsStore": "missing"}))

@@ -72,7 +72,7 @@ def test_a_backup_is_read_as_it_was_written() -> None:
 @given(st.integers(0, len(WRITTEN) - 1))
 def test_a_backup_that_was_cut_is_refused(length: int) -> None:
     """A file that ends early, wherever, is refused as no whole backup."""
-    with pytest.raises(InvalidArgument, match="whole file"):
+    with pytest.raises(InvalidArgument, match="complete file"):
         read_backup(io.BytesIO(WRITTEN[:length]))
 
 

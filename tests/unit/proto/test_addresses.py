@@ -21,7 +21,7 @@ from orch_rpc.errors import InvalidArgument
         ("[fd00::1]", Address("fd00::1", 2377)),
     ],
 )
-def test_what_people_write_is_understood(text: str, expected: Address) -> None:
+def test_valid_addresses_are_parsed(text: str, expected: Address) -> None:
     """Host names, IPv4 and IPv6 addresses are parsed, and the port has a default."""
     assert parse_address(text) == expected
 
@@ -45,14 +45,14 @@ def test_what_people_write_is_understood(text: str, expected: Address) -> None:
         "10.0.0.5:²",
     ],
 )
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_addresses_are_rejected(text: str) -> None:
     """A mistyped address fails immediately with an error that shows the expected form."""
     with pytest.raises(InvalidArgument, match="HOST:PORT"):
         parse_address(text)
 
 
 @given(st.ip_addresses(), st.integers(1, 65534))
-def test_what_is_written_is_read_again(host: object, port: int) -> None:
+def test_addresses_round_trip(host: object, port: int) -> None:
     """Parsing a formatted address returns the original."""
     address = Address(str(host), port)
     assert parse_address(str(address)) == address
@@ -63,7 +63,7 @@ def test_joining_has_a_port_of_its_own() -> None:
     assert str(parse_address("10.0.0.5").for_joining) == "10.0.0.5:2378"
 
 
-def test_an_address_that_means_any_is_known() -> None:
+def test_wildcard_addresses_are_recognised() -> None:
     """0.0.0.0 and :: are recognised, so that they are never advertised."""
     assert parse_address("0.0.0.0").is_unspecified
     assert parse_address("::").is_unspecified

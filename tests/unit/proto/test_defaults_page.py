@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from orch_proto.defaults import TABLE, Setting, Unit
-from orch_proto.defaults_page import PAGE, page, shown_value
+from orch_proto.defaults_page import PAGE, format_value, page
 
 
-def test_the_page_is_fresh() -> None:
+def test_the_page_is_up_to_date() -> None:
     """docs/defaults.md is what the table generates."""
     assert PAGE.read_text(encoding="utf-8") == page()
 
@@ -18,11 +18,11 @@ def test_every_entry_is_on_the_page_once() -> None:
     assert len({(entry.group, entry.name) for entry in TABLE}) == len(TABLE)
     text = page()
     for entry in TABLE:
-        assert f"| {entry.name} | {shown_value(entry)} | {entry.kind} | {entry.reason} |" in text
+        assert f"| {entry.name} | {format_value(entry)} | {entry.kind} | {entry.reason} |" in text
 
 
 @pytest.mark.parametrize(
-    ("value", "unit", "shown"),
+    ("value", "unit", "formatted"),
     [
         (5000, "ms", "5 s"),
         (1500, "ms", "1,500 ms"),
@@ -38,11 +38,11 @@ def test_every_entry_is_on_the_page_once() -> None:
         ("json-file", "", "`json-file`"),
     ],
 )
-def test_values_are_shown_in_peoples_units(value: int | str, unit: Unit, shown: str) -> None:
+def test_values_are_formatted_in_readable_units(value: int | str, unit: Unit, formatted: str) -> None:
     """Durations, sizes and CPU amounts are formatted in readable units."""
-    assert shown_value(Setting("g", "n", value, unit, "default", "r")) == shown
+    assert format_value(Setting("g", "n", value, unit, "default", "r")) == formatted
 
 
-def test_every_reason_is_given() -> None:
+def test_every_setting_has_a_rationale() -> None:
     """Every setting has a rationale."""
     assert all(entry.reason for entry in TABLE)

@@ -16,7 +16,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_values_come_back_and_read_as_by_the_module(value: object) -> None:
+def test_encoding_matches_the_standard_module(value: object) -> None:
     """Encoding matches the standard module, and both decode the result to the original value."""
     written = quick_json.dumps(value)
     assert written == json.dumps(value, separators=(",", ":")).encode()
@@ -24,27 +24,27 @@ def test_values_come_back_and_read_as_by_the_module(value: object) -> None:
 
 
 @given(st.binary() | st.text().map(str.encode) | VALUES.map(lambda value: json.dumps(value, indent=1).encode()))
-def test_any_bytes_are_read_as_by_the_module(content: bytes) -> None:
+def test_decoding_matches_the_standard_module(content: bytes) -> None:
     """Any input gives the same value or the same error as the standard module."""
     try:
-        wanted = json.loads(content)
+        expected = json.loads(content)
     except ValueError as error:
         with pytest.raises(type(error)):
             quick_json.loads(content)
     else:
-        assert repr(quick_json.loads(content)) == repr(wanted)
+        assert repr(quick_json.loads(content)) == repr(expected)
 
 
-def test_what_has_no_json_is_refused() -> None:
+def test_unencodable_values_are_rejected() -> None:
     """Arbitrary objects, circular references and NaN raise an error."""
-    circle: list[object] = []
-    circle.append(circle)
-    for value, error in ((object(), TypeError), (circle, ValueError), (float("nan"), ValueError)):
+    cycle: list[object] = []
+    cycle.append(cycle)
+    for value, error in ((object(), TypeError), (cycle, ValueError), (float("nan"), ValueError)):
         with pytest.raises(error):
             quick_json.dumps(value)
 
 
-def test_nothing_nests_without_end() -> None:
+def test_deep_nesting_is_rejected() -> None:
     """Excessive nesting raises the documented RecursionError."""
     with pytest.raises(RecursionError):
         quick_json.loads(b"[" * 200_000)

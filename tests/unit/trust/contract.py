@@ -24,7 +24,7 @@ def methods() -> dict[str, MethodDescriptor]:
     }
 
 
-class EmptyAnswers(grpc.GenericRpcHandler):
+class StubHandler(grpc.GenericRpcHandler):
     """A handler that responds to every method with an empty message."""
 
     def __init__(self) -> None:
@@ -35,26 +35,26 @@ class EmptyAnswers(grpc.GenericRpcHandler):
         if method is None:
             return None
         request = message_factory.GetMessageClass(method.input_type)
-        answer = message_factory.GetMessageClass(method.output_type)
+        response = message_factory.GetMessageClass(method.output_type)
 
         async def single(_request: Any, _context: Any) -> Any:
-            return answer()
+            return response()
 
         async def stream(requests: Any, _context: Any) -> AsyncIterator[Any]:
             if method.client_streaming:
                 _ = [each async for each in requests]
-            yield answer()
+            yield response()
 
-        make: Any = {
+        factory: Any = {
             (False, False): grpc.unary_unary_rpc_method_handler,
             (False, True): grpc.unary_stream_rpc_method_handler,
             (True, False): grpc.stream_unary_rpc_method_handler,
             (True, True): grpc.stream_stream_rpc_method_handler,
         }[(method.client_streaming, method.server_streaming)]
-        return make(
+        return factory(
             stream if method.server_streaming else single,
             request_deserializer=request.FromString,
-            response_serializer=answer.SerializeToString,
+            response_serializer=response.SerializeToString,
         )
 
 
@@ -75,17 +75,17 @@ async def call(channel: grpc.aio.Channel, path: str, request: Any = None, metada
         yield message
 
     # Connection attempts occasionally fail on a busy machine; wait_for_ready retries them.
-    how: dict[str, Any] = {"timeout": 10, "metadata": metadata, "wait_for_ready": True}
+    call_options: dict[str, Any] = {"timeout": 10, "metadata": metadata, "wait_for_ready": True}
     kind = (method.client_streaming, method.server_streaming)
     if kind == (False, False):
-        return await channel.unary_unary(path, **options)(message, **how)
+        return await channel.unary_unary(path, **options)(message, **call_options)
     if kind == (True, False):
-        return await channel.stream_unary(path, **options)(requests(), **how)
-    make: Any = channel.stream_stream if method.client_streaming else channel.unary_stream
-    stream = make(path, **options)(requests() if method.client_streaming else message, **how)
+        return await channel.stream_unary(path, **options)(requests(), **call_options)
+    factory: Any = channel.stream_stream if method.client_streaming else channel.unary_stream
+    stream = factory(path, **options)(requests() if method.client_streaming else message, **call_options)
     try:
-        async for answer in stream:
-            return answer
+        async for response in stream:
+            return response
     finally:
         stream.cancel()
     return None

@@ -28,15 +28,15 @@ from orch_rpc.tls import manager_channel
 from unit.trust.servers import TestCluster, now_unix_ms
 
 CLUSTER_ID = "cluster1"
-FOUNDER = "manager1"
+FIRST_MANAGER = "manager1"
 _START_WAIT_S = 25.0
 
 
-def _founding(trust: ClusterTrust, address: Address) -> StoreChanges:
+def _initial_state(trust: ClusterTrust, address: Address) -> StoreChanges:
     """Returns the initial state that orchd writes for a new cluster."""
     cluster = Cluster(id=CLUSTER_ID, root_ca=trust.root_ca)
     cluster.spec.annotations.name = "default"
-    node = Node(id=FOUNDER, role=NodeRole.NODE_ROLE_MANAGER, certificate=trust.node_certificate)
+    node = Node(id=FIRST_MANAGER, role=NodeRole.NODE_ROLE_MANAGER, certificate=trust.node_certificate)
     node.spec.annotations.name = "one"
     node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
@@ -57,24 +57,24 @@ def _listens(host: str, port: int) -> bool:
 class RealManager:
     """`python -m orch_manager` with an identity."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.address = Address("127.0.0.1", free_ports(2))
-        self.socket = folder / "manager.sock"
-        self.trust = bootstrap_trust(CLUSTER_ID, FOUNDER, now_unix_ms=now_unix_ms())
+        self.socket = directory / "manager.sock"
+        self.trust = bootstrap_trust(CLUSTER_ID, FIRST_MANAGER, now_unix_ms=now_unix_ms())
         root = Authority(self.trust.root_ca.certificate_pem, self.trust.root_ca.key_pem)
         #: Issues certificates with the manager's root CA.
         self.cluster = TestCluster(CLUSTER_ID, root)
-        self.identities = IdentityStore(folder)
-        self.log = folder / "log"
+        self.identities = IdentityStore(directory)
+        self.log = directory / "log"
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
         self.identities.save(self.trust.identity)
-        bootstrap = self.folder / "bootstrap.pb"
-        bootstrap.write_bytes(_founding(self.trust, self.address).SerializeToString())
-        arguments = ["--state-dir", self.folder / "state", "--run-dir", self.folder, "--node-id", FOUNDER]
-        arguments += ["--bootstrap", bootstrap, "--identity-dir", self.folder, "--metrics-address", ""]
+        bootstrap = self.directory / "bootstrap.pb"
+        bootstrap.write_bytes(_initial_state(self.trust, self.address).SerializeToString())
+        arguments = ["--state-dir", self.directory / "state", "--run-dir", self.directory, "--node-id", FIRST_MANAGER]
+        arguments += ["--bootstrap", bootstrap, "--identity-dir", self.directory, "--metrics-address", ""]
         arguments += ["--listen-address", str(self.address)]
         with self.log.open("wb") as log:
             self._process = await asyncio.create_subprocess_exec(
@@ -110,22 +110,22 @@ class RealManager:
 
     async def tokens(self, **rotate: bool) -> ca.JoinTokensResponse:
         async with self.as_local() as (authority, _):
-            answer: ca.JoinTokensResponse = await authority.JoinTokens(ca.JoinTokensRequest(**rotate))
-            return answer
+            response: ca.JoinTokensResponse = await authority.JoinTokens(ca.JoinTokensRequest(**rotate))
+            return response
 
     async def root_status(self) -> ca.RootStatusResponse:
         async with self.as_local() as (authority, _):
-            answer: ca.RootStatusResponse = await authority.RootStatus(ca.RootStatusRequest())
-            return answer
+            response: ca.RootStatusResponse = await authority.RootStatus(ca.RootStatusRequest())
+            return response
 
 
-def with_manager(folder: Path, story: Callable[[RealManager], Awaitable[None]]) -> None:
+def with_manager(directory: Path, scenario: Callable[[RealManager], Awaitable[None]]) -> None:
     async def run() -> None:
-        manager = RealManager(folder)
+        manager = RealManager(directory)
         try:
             await manager.start()
             async with asyncio.timeout(40):
-                await story(manager)
+                await scenario(manager)
         finally:
             await manager.stop()
 

@@ -64,9 +64,9 @@ class TestCluster:
         return self.worker(name, lifetime_ms=DAY_MS, age_ms=3 * DAY_MS)
 
 
-def store_with(folder: Path, identity: Identity) -> IdentityStore:
-    folder.mkdir(parents=True, exist_ok=True)
-    store = IdentityStore(folder)
+def store_with(directory: Path, identity: Identity) -> IdentityStore:
+    directory.mkdir(parents=True, exist_ok=True)
+    store = IdentityStore(directory)
     store.save(identity)
     return store
 
@@ -79,8 +79,8 @@ async def serving(
     server = servers.new_server(interceptors=interceptors)
     for add in handlers:
         add(server)
-    make = tls.joining_server_credentials if joining else tls.mutual_server_credentials
-    port = server.add_secure_port("127.0.0.1:0", make(source))
+    factory = tls.joining_server_credentials if joining else tls.mutual_server_credentials
+    port = server.add_secure_port("127.0.0.1:0", factory(source))
     await server.start()
     try:
         yield f"127.0.0.1:{port}"

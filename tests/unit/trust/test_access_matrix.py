@@ -17,7 +17,7 @@ from orch_proto.node_pb2 import NodeCall, RelayCall
 from orch_rpc.access import RULES, Callers
 from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors
-from unit.trust.test_authorization import Bench, with_bench
+from unit.trust.test_authorization import AuthorizationHarness, with_harness
 
 pytestmark = pytest.mark.slow
 
@@ -41,9 +41,9 @@ EXPECTED = {
 def node_calls() -> Iterator[tuple[str, Any, Callers]]:
     """Yields the method, the request and who may send it, for each kind of call in the protocol."""
     for field in NodeCall.DESCRIPTOR.oneofs_by_name["call"].fields:
-        question = control.CallNodesRequest()
-        getattr(question.call, field.name).SetInParent()
-        yield "CallNodes", question, EXPECTED[field.name]
+        request = control.CallNodesRequest()
+        getattr(request.call, field.name).SetInParent()
+        yield "CallNodes", request, EXPECTED[field.name]
     for field in RelayCall.DESCRIPTOR.oneofs_by_name["call"].fields:
         to_task, to_node = control.ExecRequest(), control.SendToNodeRequest()
         getattr(to_task.start.task_call, field.name).SetInParent()
@@ -58,20 +58,20 @@ def node_calls() -> Iterator[tuple[str, Any, Callers]]:
 def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
     """Direct, forwarded and lowered callers get the same decision, and every denial is audited."""
 
-    async def story(bench: Bench) -> None:
-        routes: list[tuple[Callers, Callers, Any]] = [(who, who, ()) for who in (*bench.identities, Callers.LOCAL)]
+    async def scenario(harness: AuthorizationHarness) -> None:
+        routes: list[tuple[Callers, Callers, Any]] = [(who, who, ()) for who in (*harness.identities, Callers.LOCAL)]
         limited = Caller(CallerKind.USER, "lim", "cluster1", UserRole.DEPLOY, "shop")
         routes.append((Callers.LIMITED, Callers.MANAGER, limited.to_metadata()))
         routes.append((Callers.LIMITED, Callers.LOCAL, act_as("lim", UserRole.DEPLOY, "shop")))
         routes.append((Callers.READ, Callers.LOCAL, act_as("rita", UserRole.READ)))
         for who, peer, metadata in routes:
             for method, request, allowed in node_calls():
-                bench.entries.clear()
-                outcome = await bench.tried(peer, CONTROL + method, request, metadata)
+                harness.entries.clear()
+                outcome = await harness.status_of(peer, CONTROL + method, request, metadata)
                 assert outcome == ("OK" if who & allowed else "PERMISSION_DENIED"), (who, peer, method, request)
-                assert outcome == "OK" or outcome in [entry.outcome for entry in bench.entries]
+                assert outcome == "OK" or outcome in [entry.outcome for entry in harness.entries]
 
-    with_bench(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
 def test_every_method_for_limited_users_has_a_scope_check() -> None:
@@ -83,23 +83,23 @@ def test_every_method_for_limited_users_has_a_scope_check() -> None:
 def test_a_later_message_is_checked_too(tmp_path: Path) -> None:
     """A permitted first message does not open the stream for other calls."""
 
-    async def story(bench: Bench) -> None:
+    async def scenario(harness: AuthorizationHarness) -> None:
         first, second = control.SendToNodeRequest(), control.SendToNodeRequest()
         first.start.call.image_load.SetInParent()
         second.start.call.exec.task_id = "any"
-        stream = ControlStub(bench.channel(Callers.DEPLOY)).SendToNode(iter((first, second)))
+        stream = ControlStub(harness.channel(Callers.DEPLOY)).SendToNode(iter((first, second)))
         with pytest.raises(PermissionDenied, match="exec"), rpc_errors():
             _ = [output async for output in stream]
 
-    with_bench(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
 def test_acting_as_a_user_never_raises_rights(tmp_path: Path) -> None:
     """Only the unix socket may name a user. Invalid metadata denies the call instead of leaving it as root's."""
 
-    async def story(bench: Bench) -> None:
+    async def scenario(harness: AuthorizationHarness) -> None:
         reader = act_as("rita", UserRole.READ)
-        attempts: list[tuple[Callers, Any]] = [(who, act_as("anna", UserRole.ADMIN)) for who in bench.identities]
+        attempts: list[tuple[Callers, Any]] = [(who, act_as("anna", UserRole.ADMIN)) for who in harness.identities]
         invalid = (
             ((ACT_AS_KEY, b"{"),),
             ((ACT_AS_KEY, Caller(CallerKind.MANAGER, "manager2").to_metadata()[0][1]),),
@@ -108,6 +108,6 @@ def test_acting_as_a_user_never_raises_rights(tmp_path: Path) -> None:
             reader + LOCAL.to_metadata(),
         )
         for who, metadata in (*attempts, *((Callers.LOCAL, each) for each in invalid)):
-            assert await bench.tried(who, CONTROL + "List", metadata=metadata) == "PERMISSION_DENIED"
+            assert await harness.status_of(who, CONTROL + "List", metadata=metadata) == "PERMISSION_DENIED"
 
-    with_bench(tmp_path, story)
+    with_harness(tmp_path, scenario)

@@ -35,7 +35,7 @@ from orch_rpc.errors import (
 from orch_rpc.identity import Identity, IdentitySource, IdentityStore
 from orch_rpc.tls import joining_channel, manager_channel
 from orch_rpc.tokens import parse_token
-from unit.trust.real_manager import FOUNDER, RealManager, with_manager
+from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 from unit.trust.servers import DAY_MS, TestCluster, serving, store_with
 
 pytestmark = pytest.mark.slow
@@ -67,18 +67,18 @@ async def attach_once(identity: Identity, manager: RealManager, node_id: str) ->
         stream = DispatcherStub(channel).Attach()
         with rpc_errors("attach"):
             await stream.write(AgentMessage(open=SessionOpen(node_id=node_id)))
-            answer = await stream.read()
-            assert isinstance(answer, ManagerMessage)
-            return answer
+            response = await stream.read()
+            assert isinstance(response, ManagerMessage)
+            return response
 
 
 # ---- joining ---------------------------------------------------------------------------------------
 
 
-def test_a_token_admits_a_node_in_the_role_that_it_is_for(tmp_path: Path) -> None:
+def test_the_token_determines_the_role(tmp_path: Path) -> None:
     """Each token creates a node with its role, and the token's secret is never logged."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         tokens = await manager.tokens()
         worker = await join(manager, tokens.worker)
         assert (worker.identity.role, worker.identity.cluster_id) == (CertificateRole.WORKER, "cluster1")
@@ -87,19 +87,19 @@ def test_a_token_admits_a_node_in_the_role_that_it_is_for(tmp_path: Path) -> Non
         assert other.identity.role is CertificateRole.MANAGER
         known = await nodes(manager)
         assert known[worker.identity.name].description.hostname == "two"
-        assert set(known) == {FOUNDER, worker.identity.name, other.identity.name}
+        assert set(known) == {FIRST_MANAGER, worker.identity.name, other.identity.name}
         log = manager.log.read_text()
         for token in (tokens.worker, tokens.manager):
             assert parse_token(token).secret not in log
         assert f'caller=anonymous method=CA/IssueNodeCertificate object="node {worker.identity.name}' in log
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_a_call_to_join_that_is_repeated_makes_one_node(tmp_path: Path) -> None:
+def test_a_retried_join_creates_one_node(tmp_path: Path) -> None:
     """Retrying a join request after a lost response returns the same node."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         token = (await manager.tokens()).worker
         request = ca.IssueNodeCertificateRequest(
             csr_pem=certificates.new_request(certificates.new_key()), token=token, hostname="two"
@@ -111,13 +111,13 @@ def test_a_call_to_join_that_is_repeated_makes_one_node(tmp_path: Path) -> None:
         assert first.node_id == second.node_id
         assert len(await nodes(manager)) == 2
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_a_rotated_token_admits_nobody(tmp_path: Path) -> None:
+def test_a_rotated_token_is_rejected(tmp_path: Path) -> None:
     """Rotation replaces one role's token and keeps the other. The error for the old token explains this."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         before = await manager.tokens()
         after = await manager.tokens(rotate_worker=True)
         assert after.manager == before.manager
@@ -128,25 +128,25 @@ def test_a_rotated_token_admits_nobody(tmp_path: Path) -> None:
         assert "orch cluster token worker" in caught.value.advice
         assert (await join(manager, after.worker)).identity.role is CertificateRole.WORKER
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_a_token_of_another_cluster_is_never_shown_to_this_one(tmp_path: Path) -> None:
+def test_a_token_is_never_sent_to_the_wrong_cluster(tmp_path: Path) -> None:
     """A joining node verifies the root against the token's digest before it sends the secret."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         foreign = RealManager(tmp_path / "foreign").trust.worker_token
         with pytest.raises((Unauthenticated, NotFound), match="another cluster"):
             await join(manager, foreign)
         assert "IssueNodeCertificate" not in manager.log.read_text()
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_the_port_for_joining_answers_nothing_else(tmp_path: Path) -> None:
+def test_the_join_port_serves_only_join_calls(tmp_path: Path) -> None:
     """An anonymous caller can only fetch the root and, with a token, request a certificate."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         async with joining_channel(manager.address, manager.cluster.roots_pem) as channel:
             with pytest.raises(OrchError, match="Method not found") as caught, rpc_errors("list"):
                 await ControlStub(channel).List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_NODE))
@@ -158,10 +158,10 @@ def test_the_port_for_joining_answers_nothing_else(tmp_path: Path) -> None:
             with pytest.raises(Unauthenticated, match="shows no node's certificate, and no token"), rpc_errors("ask"):
                 await authority.IssueNodeCertificate(ca.IssueNodeCertificateRequest(csr_pem=csr))
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_nobody_joins_where_no_manager_listens() -> None:
+def test_joining_an_unreachable_address_fails_with_advice() -> None:
     """The error for a wrong address says what to check."""
     manager = RealManager(Path("/nonexistent"))
     with pytest.raises(Unavailable, match=r"Connection refused; check the address and the firewall"):
@@ -171,12 +171,12 @@ def test_nobody_joins_where_no_manager_listens() -> None:
 # ---- handshake failures ----------------------------------------------------------------------------
 
 
-def shown(manager: RealManager, *credentials: bytes | None) -> grpc.aio.Channel:
+def unchecked_channel(manager: RealManager, *credentials: bytes | None) -> grpc.aio.Channel:
     """Returns a channel that skips the client-side check of its own certificate."""
     return tls._channel(manager.address, grpc.ssl_channel_credentials(*credentials))
 
 
-async def refused(channel: grpc.aio.Channel) -> Unavailable:
+async def connection_error(channel: grpc.aio.Channel) -> Unavailable:
     """Makes a call that must fail to connect, and returns the error."""
     async with channel:
         with pytest.raises(Unavailable) as caught, rpc_errors("list the nodes"):
@@ -185,64 +185,66 @@ async def refused(channel: grpc.aio.Channel) -> Unavailable:
     return caught.value
 
 
-def test_certificates_that_do_not_count_are_refused_in_words(tmp_path: Path) -> None:
+def test_invalid_certificates_are_rejected_with_advice(tmp_path: Path) -> None:
     """Missing, expired and foreign certificates are rejected with advice."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         closed = (
-            "the manager closed the connection: it accepts no certificate that has expired or is of another cluster"
+            "the manager closed the connection: it rejects certificates that have expired or belong to another cluster"
         )
         roots = manager.cluster.roots_pem
-        assert (await refused(shown(manager, roots, None, None))).why == closed
+        assert (await connection_error(unchecked_channel(manager, roots, None, None))).why == closed
         expired = manager.cluster.expired_worker("worker1")
         with pytest.raises(Unauthenticated, match=r"its certificate expired on .* join again with a token"):
             manager_channel(manager.address, expired)
-        assert (await refused(shown(manager, roots, expired.key_pem, expired.certificate_pem))).why == closed
+        assert (
+            await connection_error(unchecked_channel(manager, roots, expired.key_pem, expired.certificate_pem))
+        ).why == closed
         stranger = TestCluster("cluster2").worker()
-        told = await refused(shown(manager, roots, stranger.key_pem, stranger.certificate_pem))
-        assert told.why == closed
-        assert told.advice.endswith("join again, or have an admin issue another one")
-        told = await refused(manager_channel(manager.address, stranger))
-        assert told.why == "the manager's certificate is of another cluster, or of a root that was rotated away"
+        result = await connection_error(unchecked_channel(manager, roots, stranger.key_pem, stranger.certificate_pem))
+        assert result.why == closed
+        assert result.advice.endswith("join again, or ask an admin for a new one")
+        result = await connection_error(manager_channel(manager.address, stranger))
+        assert result.why == "the manager's certificate belongs to another cluster, or the root CA was rotated"
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_worker_cannot_pose_as_a_manager(tmp_path: Path) -> None:
     """Clients reject a server with a worker certificate, even though the cluster's root signed it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = TestCluster()
         source = IdentitySource(store_with(tmp_path, cluster.worker()))
         async with serving(source) as address:
-            told = await refused(manager_channel(address, cluster.worker("worker2")))
-        assert told.why == "what answers there is no manager of an orch cluster"
+            result = await connection_error(manager_channel(address, cluster.worker("worker2")))
+        assert result.why == "the server is not an orch manager"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 # ---- restrictions on workers -----------------------------------------------------------------------
 
 
-def test_a_worker_cannot_speak_for_another_node(tmp_path: Path) -> None:
+def test_a_worker_cannot_act_as_another_node(tmp_path: Path) -> None:
     """A worker cannot attach, relay, fetch images or query certificates as another node, or read any object."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         tokens = await manager.tokens()
         mine = (await join(manager, tokens.worker, "two")).identity
         other = (await join(manager, tokens.worker, "three")).identity
         assert (await attach(mine, manager, mine.name)).WhichOneof("message") == "opened"
         with pytest.raises(PermissionDenied) as caught:
             await attach(mine, manager, other.name)
-        assert caught.value.what == f"cannot answer for node {other.name}"
-        assert f"the certificate is of worker {mine.name}" in caught.value.why
+        assert caught.value.what == f"cannot act as node {other.name}"
+        assert f"the certificate belongs to worker {mine.name}" in caught.value.why
         async with manager_channel(manager.address, mine) as channel:
             relay = RelayStub(channel).Open()
             await relay.write(RelayUp(hello=RelayHello(relay_id="r", node_id=other.name)))
-            with pytest.raises(PermissionDenied, match="speaks for itself only"), rpc_errors("relay"):
+            with pytest.raises(PermissionDenied, match="may only act for itself"), rpc_errors("relay"):
                 await relay.read()
             image = FetchImageRequest(node_id=other.name, reference="web:1", image_id=f"sha256:{'0' * 64}")
-            with pytest.raises(PermissionDenied, match="speaks for itself only"), rpc_errors("fetch"):
+            with pytest.raises(PermissionDenied, match="may only act for itself"), rpc_errors("fetch"):
                 await anext(aiter(RelayStub(channel).FetchImage(image)))
             image.node_id = mine.name
             with pytest.raises(PermissionDenied, match="runs it"), rpc_errors("fetch"):
@@ -252,55 +254,55 @@ def test_a_worker_cannot_speak_for_another_node(tmp_path: Path) -> None:
                 await api.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_SECRET))
             with pytest.raises(PermissionDenied), rpc_errors("get"):
                 await api.Get(control.GetRequest(kind=ObjectKind.OBJECT_KIND_TASK, reference="x"))
-            with pytest.raises(PermissionDenied, match="speaks for itself only"), rpc_errors("status"):
+            with pytest.raises(PermissionDenied, match="may only act for itself"), rpc_errors("status"):
                 await authority.NodeCertificateStatus(ca.NodeCertificateStatusRequest(node_id=other.name))
             own = await authority.NodeCertificateStatus(ca.NodeCertificateStatusRequest(node_id=mine.name))
             assert own.certificate.common_name == mine.name
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_no_answer_has_a_key_of_the_cluster(tmp_path: Path) -> None:
+def test_responses_never_contain_cluster_keys(tmp_path: Path) -> None:
     """List, Get, Watch and ClusterInfo never reveal the root key or the token secrets, even to an admin."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         async with manager.as_local() as (_, api):
-            answers = [
+            responses = [
                 await api.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_CLUSTER)),
                 await api.Get(control.GetRequest(kind=ObjectKind.OBJECT_KIND_CLUSTER)),
                 await api.ClusterInfo(control.ClusterInfoRequest()),
             ]
             watch = api.Watch(control.WatchRequest(kinds=[ObjectKind.OBJECT_KIND_CLUSTER]))
-            answers.append(await watch.read())
+            responses.append(await watch.read())
             watch.cancel()
-        told = b"".join(answer.SerializeToString() for answer in answers)
-        kept = manager.trust.root_ca
-        assert kept.certificate_pem in told
-        for secret in (kept.key_pem[60:120], kept.join_tokens.worker.encode(), kept.join_tokens.manager.encode()):
-            assert secret not in told
+        result = b"".join(response.SerializeToString() for response in responses)
+        stored = manager.trust.root_ca
+        assert stored.certificate_pem in result
+        for secret in (stored.key_pem[60:120], stored.join_tokens.worker.encode(), stored.join_tokens.manager.encode()):
+            assert secret not in result
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 # ---- renewing --------------------------------------------------------------------------------------
 
 
-def test_a_renewed_certificate_follows_the_node_s_role(tmp_path: Path) -> None:
+def test_renewal_keeps_the_name_and_role(tmp_path: Path) -> None:
     """A renewed certificate has a new key, but the same name and role."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         before = (await join(manager, (await manager.tokens()).worker)).identity
         after = await node_certificates.renew(manager.address, before)
         assert (after.name, after.role) == (before.name, CertificateRole.WORKER)
         assert after.key_pem != before.key_pem
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_an_expired_node_joins_again_with_its_id(tmp_path: Path) -> None:
     """A node keeps its ID with a token and its old key. Presenting another node's certificate is not enough."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         token = (await manager.tokens()).worker
         first = (await join(manager, token)).identity
         expired = manager.cluster.worker(first.name, lifetime_ms=DAY_MS, age_ms=3 * DAY_MS)
@@ -313,16 +315,16 @@ def test_an_expired_node_joins_again_with_its_id(tmp_path: Path) -> None:
             hostname="thief",
         )
         async with joining_channel(manager.address, manager.cluster.roots_pem) as channel:
-            answer = await node_certificates.CAStub(channel).IssueNodeCertificate(request)
-        assert answer.node_id != first.name
+            response = await node_certificates.CAStub(channel).IssueNodeCertificate(request)
+        assert response.node_id != first.name
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_removed_node_cannot_come_back_with_its_certificate(tmp_path: Path) -> None:
     """A removed node can neither attach nor renew, even though its certificate has not expired."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         identity = (await join(manager, (await manager.tokens()).worker)).identity
         request = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_NODE, reference=identity.name, force=True)
         deadline = time.monotonic() + 35
@@ -340,20 +342,20 @@ def test_a_removed_node_cannot_come_back_with_its_certificate(tmp_path: Path) ->
             with pytest.raises(Unauthenticated, match=f"node {identity.name} was removed from the cluster"):
                 await work
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 # ---- root CA rotation ------------------------------------------------------------------------------
 
 
-def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
+def test_root_rotation_causes_no_downtime(tmp_path: Path) -> None:
     """Nodes can connect throughout a rotation. Afterwards, the old root and the old tokens are no longer trusted."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         old_tokens = await manager.tokens()
-        folder = tmp_path / "worker"
-        folder.mkdir()
-        store = IdentityStore(folder)
+        directory = tmp_path / "worker"
+        directory.mkdir()
+        store = IdentityStore(directory)
         store.save((await join(manager, old_tokens.worker)).identity)
         before = store.load()
         assert before is not None
@@ -361,18 +363,18 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
         async def ignore(_identity: Identity) -> None:
             """Ignores the renewal, since no role changes in this test."""
 
-        keepers = {
+        renewers = {
             name: CertificateRenewer(identities, lambda: (str(manager.address),))
-            for name, identities in ((before.name, store), (FOUNDER, manager.identities))
+            for name, identities in ((before.name, store), (FIRST_MANAGER, manager.identities))
         }
-        running = [asyncio.create_task(keeper.run(ignore)) for keeper in keepers.values()]
+        running = [asyncio.create_task(renewer.run(ignore)) for renewer in renewers.values()]
         async with manager.as_local() as (authority, _):
             status = await authority.RotateRoot(ca.RotateRootRequest())
             assert (status.phase, status.nodes_done) == (ca.ROOT_PHASE_RENEWING, 0)
             with pytest.raises(OrchError, match="a rotation is under way"), rpc_errors("rotate"):
                 await authority.RotateRoot(ca.RotateRootRequest())
         # A worker that trusts only the old root can connect to a manager with a certificate from the new one.
-        keepers[FOUNDER].renew_now()
+        renewers[FIRST_MANAGER].renew_now()
         deadline = time.monotonic() + 30
         while (status := await manager.root_status()).nodes_done < 1:
             assert time.monotonic() < deadline
@@ -380,20 +382,20 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
         assert (await attach(before, manager, before.name)).WhichOneof("message") == "opened"
         joined = await join(manager, old_tokens.worker, "late")
         assert (await attach(joined.identity, manager, joined.identity.name)).WhichOneof("message") == "opened"
-        late_folder = tmp_path / "late"
-        late_folder.mkdir()
-        late = IdentityStore(late_folder)
+        late_directory = tmp_path / "late"
+        late_directory.mkdir()
+        late = IdentityStore(late_directory)
         late.save(joined.identity)
-        keepers["late"] = CertificateRenewer(late, lambda: (str(manager.address),))
-        running.append(asyncio.create_task(keepers["late"].run(ignore)))
+        renewers["late"] = CertificateRenewer(late, lambda: (str(manager.address),))
+        running.append(asyncio.create_task(renewers["late"].run(ignore)))
         while (status := await manager.root_status()).phase != ca.ROOT_PHASE_STEADY:
             assert time.monotonic() < deadline, status
-            for keeper in keepers.values():
-                keeper.renew_now()
+            for renewer in renewers.values():
+                renewer.renew_now()
             await asyncio.sleep(0.1)
         # The manager counts a certificate when it issues it. The node saves it slightly later.
-        wanted_roots = certificates.bundle_digest(status.roots_pem)
-        while (after := store.load()) is None or certificates.bundle_digest(after.roots_pem) != wanted_roots:
+        expected_roots = certificates.bundle_digest(status.roots_pem)
+        while (after := store.load()) is None or certificates.bundle_digest(after.roots_pem) != expected_roots:
             assert time.monotonic() < deadline, "the worker still trusts the old root"
             await asyncio.sleep(0.02)
         for task in running:
@@ -406,23 +408,23 @@ def test_the_root_changes_without_downtime(tmp_path: Path) -> None:
         fresh = await manager.tokens()
         assert parse_token(fresh.worker).secret == parse_token(old_tokens.worker).secret
         assert (await join(manager, fresh.worker, "new")).identity.role is CertificateRole.WORKER
-        told = await nodes(manager)
-        assert told[after.name].status.state != NodeState.NODE_STATE_DOWN
+        result = await nodes(manager)
+        assert result[after.name].status.state != NodeState.NODE_STATE_DOWN
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 # ---- users -----------------------------------------------------------------------------------------
 
 
-def test_people_get_certificates_with_a_role(tmp_path: Path) -> None:
+def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
     """A reader cannot write, a limited deployer can change only its own stacks, and invalid requests are rejected."""
 
-    async def story(manager: RealManager) -> None:
-        async def user(name: str, **wishes: object) -> Identity:
+    async def scenario(manager: RealManager) -> None:
+        async def user(name: str, **fields: object) -> Identity:
             key = certificates.new_key()
             async with manager.as_local() as (authority, _):
-                request = ca.IssueUserCertificateRequest(csr_pem=certificates.new_request(key), user=name, **wishes)  # type: ignore[arg-type]
+                request = ca.IssueUserCertificateRequest(csr_pem=certificates.new_request(key), user=name, **fields)  # type: ignore[arg-type]
                 issued = await authority.IssueUserCertificate(request)
             return Identity(issued.certificate_pem, key, issued.root_pem)
 
@@ -443,15 +445,15 @@ def test_people_get_certificates_with_a_role(tmp_path: Path) -> None:
             with pytest.raises(PermissionDenied, match=r"user dave \(deploy, stacks shop\*\)"), rpc_errors("token"):
                 async with manager.as_identity(deployer) as (authority, _):
                     await authority.JoinTokens(ca.JoinTokensRequest())
-        for wishes, why in (
+        for fields, why in (
             ({"role": ca.USER_ROLE_UNSPECIFIED}, "it needs a role"),
             ({"role": ca.USER_ROLE_READ, "stack_prefix": "shop"}, "only the role deploy"),
             ({"role": ca.USER_ROLE_DEPLOY, "stack_prefix": "Shop!"}, "no stack's name begins so"),
             ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366 days"),
         ):
             with pytest.raises(OrchError, match=why):
-                await user("eve", **wishes)
+                await user("eve", **fields)
         with pytest.raises(OrchError, match="has characters that do not go"):
             await user("a/../b", role=ca.USER_ROLE_READ)
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)

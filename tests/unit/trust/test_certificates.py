@@ -22,7 +22,7 @@ from orch_rpc.identity import Identity, IdentitySource, IdentityStore
 from unit.trust.servers import DAY_MS, TestCluster, now_unix_ms, store_with
 
 
-def test_a_certificate_says_who_its_holder_is() -> None:
+def test_a_certificate_identifies_its_holder() -> None:
     """A certificate preserves the name, role, cluster and stack prefix of its subject."""
     cluster = TestCluster()
     identity = cluster.user("alice@example", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
@@ -30,7 +30,7 @@ def test_a_certificate_says_who_its_holder_is() -> None:
     assert identity.facts.issuer_key_id == cluster.authority.key_id
 
 
-def test_a_certificate_begins_an_hour_ago_and_ends_when_it_should() -> None:
+def test_validity_is_backdated_and_capped_by_the_root() -> None:
     """A certificate is backdated by an hour and never outlives its root."""
     now = now_unix_ms() // 1000 * 1000
     authority = certificates.new_authority("c", now_unix_ms=now, lifetime_ms=10 * DAY_MS)
@@ -43,7 +43,7 @@ def test_a_certificate_begins_an_hour_ago_and_ends_when_it_should() -> None:
     assert long.not_after_unix_ms == now + 10 * DAY_MS
 
 
-def test_only_a_manager_can_pose_as_a_server_of_the_cluster() -> None:
+def test_only_manager_certificates_have_the_server_name() -> None:
     """Only manager certificates contain the server name that clients verify."""
     cluster = TestCluster()
 
@@ -56,7 +56,7 @@ def test_only_a_manager_can_pose_as_a_server_of_the_cluster() -> None:
     assert names(cluster.worker("w1")) == ["w1.orch"]
 
 
-def test_a_request_cannot_ask_for_anything() -> None:
+def test_a_signing_request_cannot_choose_its_subject() -> None:
     """Only the key of a signing request is used, so a joining node cannot choose its identity."""
     cluster = TestCluster()
     key = certificates.new_key()
@@ -67,7 +67,7 @@ def test_a_request_cannot_ask_for_anything() -> None:
     assert certificates.facts(issued).subject.name == "worker7"
 
 
-def test_foreign_requests_are_refused_in_words() -> None:
+def test_invalid_signing_requests_are_rejected() -> None:
     """Signing requests that are malformed, too large or for an unsupported key each get a specific error."""
     authority = TestCluster().authority
     subject = Subject("n", CertificateRole.WORKER, "c")
@@ -81,16 +81,16 @@ def test_foreign_requests_are_refused_in_words() -> None:
         .sign(rsa.generate_private_key(public_exponent=65537, key_size=2048), hashes.SHA256())
         .public_bytes(serialization.Encoding.PEM)
     )
-    with pytest.raises(InvalidArgument, match="no EC key on the curve P-256"):
+    with pytest.raises(InvalidArgument, match="not an EC P-256 key"):
         issue(rsa_request)
-    with pytest.raises(InvalidArgument, match="no certificate signing request"):
+    with pytest.raises(InvalidArgument, match="not a certificate signing request"):
         issue(b"garbage")
     with pytest.raises(InvalidArgument, match="more than 65536 bytes"):
         issue(b"x" * 100_000)
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_are_more_than_refused(foreign: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_cleanly(foreign: bytes) -> None:
     """Parsing arbitrary bytes as a certificate or a token raises only InvalidArgument."""
     with pytest.raises(InvalidArgument):
         certificates.facts(foreign)
@@ -99,13 +99,13 @@ def test_no_bytes_are_more_than_refused(foreign: bytes) -> None:
 
 
 @given(st.integers(0, 2**256 - 1), st.text("0123456789abcdefghijklmnopqrstuvwxyz", min_size=25, max_size=25))
-def test_tokens_survive_their_own_text(digest: int, secret: str) -> None:
+def test_tokens_round_trip(digest: int, secret: str) -> None:
     """Parsing a formatted token returns the original, for any digest."""
     token = tokens.JoinToken(f"{digest:064x}", secret)
     assert tokens.parse_token(f" {token.to_text()}\n") == token
 
 
-def test_a_token_keeps_its_secret_to_itself() -> None:
+def test_token_secrets_are_not_leaked() -> None:
     """The secret appears neither in a token's repr nor in the error for a malformed token."""
     token = tokens.JoinToken("ab" * 32, tokens.new_secret())
     assert token.secret not in repr(token)
@@ -115,49 +115,49 @@ def test_a_token_keeps_its_secret_to_itself() -> None:
     assert not tokens.secrets_match("", "")
 
 
-def test_private_keys_are_in_no_representation() -> None:
+def test_repr_hides_private_keys() -> None:
     """Logging an identity, an authority or a new cluster's credentials reveals no private key."""
     cluster = TestCluster()
-    founded = bootstrap_trust("c", "n", now_unix_ms=now_unix_ms())
-    for text in (repr(cluster.manager()), repr(cluster.authority), repr(founded)):
+    trust = bootstrap_trust("c", "n", now_unix_ms=now_unix_ms())
+    for text in (repr(cluster.manager()), repr(cluster.authority), repr(trust)):
         assert "PRIVATE" not in text
 
 
-def test_an_identity_is_of_one_piece() -> None:
+def test_an_identity_rejects_a_mismatched_key() -> None:
     """A mismatched key is rejected when the identity is created, not later during a handshake."""
     cluster = TestCluster()
     one, other = cluster.worker("a"), cluster.worker("b")
-    with pytest.raises(InvalidArgument, match="its key is another one"):
+    with pytest.raises(InvalidArgument, match="does not match the private key"):
         Identity(one.certificate_pem, other.key_pem, one.roots_pem)
 
 
-def test_an_expired_node_is_told_what_to_do() -> None:
+def test_an_expired_certificate_error_gives_advice() -> None:
     """The error says when the certificate expired, and that rejoining keeps the node's ID and volumes."""
     expired = TestCluster().expired_worker("w1")
     with pytest.raises(Unauthenticated) as caught:
         expired.check_valid()
-    assert "cannot speak to the cluster as node w1: its certificate expired on 20" in str(caught.value)
+    assert "cannot connect to the cluster as node w1: its certificate expired on 20" in str(caught.value)
     assert "join again with a token" in caught.value.advice
-    assert "keeps its id and its volumes" in caught.value.advice
+    assert "keeps its ID and its volumes" in caught.value.advice
 
 
 # ---- on disk ---------------------------------------------------------------------------------------
 
 
-def test_an_identity_comes_back_from_disk_readable_by_its_owner_alone(tmp_path: Path) -> None:
+def test_a_saved_identity_round_trips_and_is_private(tmp_path: Path) -> None:
     """A saved identity loads unchanged, is readable only by its owner, and leaves no other files behind."""
     identity = TestCluster().worker()
     store = store_with(tmp_path, TestCluster().worker())
     store.save(identity)
     assert store.load() == identity
-    folder = store.folder.resolve()
-    assert folder.stat().st_mode & 0o777 == 0o700
-    assert {path.name: path.stat().st_mode & 0o777 for path in folder.iterdir()} == {
+    directory = store.directory.resolve()
+    assert directory.stat().st_mode & 0o777 == 0o700
+    assert {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()} == {
         "node.crt": 0o600,
         "node.key": 0o600,
         "root.crt": 0o600,
     }
-    assert sorted(path.name for path in tmp_path.iterdir()) == sorted(["certificates", folder.name])
+    assert sorted(path.name for path in tmp_path.iterdir()) == sorted(["certificates", directory.name])
     store.forget()
     assert store.load() is None
     assert list(tmp_path.iterdir()) == []
@@ -171,8 +171,8 @@ def test_readers_never_see_half_an_identity(tmp_path: Path) -> None:
     stop = threading.Event()
 
     def replace() -> None:
-        for turn in range(150):
-            store.save(both[turn % 2])
+        for index in range(150):
+            store.save(both[index % 2])
         stop.set()
 
     writer = threading.Thread(target=replace)
@@ -186,7 +186,7 @@ def test_readers_never_see_half_an_identity(tmp_path: Path) -> None:
     assert seen == {"a", "b"}
 
 
-def test_a_save_that_fails_leaves_the_identity_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_save_keeps_the_previous_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed write keeps the previous identity and leaves no temporary files."""
     cluster = TestCluster()
     store = store_with(tmp_path, cluster.worker("a"))
@@ -204,20 +204,20 @@ def test_a_save_that_fails_leaves_the_identity_before(tmp_path: Path, monkeypatc
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_a_damaged_identity_is_refused_by_name(tmp_path: Path) -> None:
+def test_a_damaged_identity_is_reported(tmp_path: Path) -> None:
     """The error names the damaged file and gives advice. A running process keeps its current identity."""
     store = store_with(tmp_path, TestCluster().worker())
     errors: list[Exception] = []
     source = IdentitySource(store, errors.append)
     before = source.current()
-    (store.folder / "node.key").unlink()
+    (store.directory / "node.key").unlink()
     with pytest.raises(FailedPrecondition, match=r"node\.key is missing; restore it .* leave --force and join"):
         store.load()
     assert source.current() is before
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "certificates").unlink()
     (tmp_path / "certificates").mkdir()
-    with pytest.raises(FailedPrecondition, match="no symbolic link"):
+    with pytest.raises(FailedPrecondition, match="not a symbolic link"):
         store.load()
     assert source.current() is before
     assert len(errors) == 1

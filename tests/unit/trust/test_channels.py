@@ -15,10 +15,10 @@ from unit.trust.servers import TestCluster, store_with
 SHUTDOWN = grpc.ChannelConnectivity.SHUTDOWN
 
 
-def test_channels_are_made_anew_when_the_identity_was_replaced(tmp_path: Path) -> None:
+def test_channels_are_recreated_when_the_identity_changes(tmp_path: Path) -> None:
     """A channel is reused unless it was closed or the identity has changed."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = TestCluster()
         store = store_with(tmp_path, cluster.worker())
         channels = ManagerChannels(IdentitySource(store))
@@ -32,13 +32,13 @@ def test_channels_are_made_anew_when_the_identity_was_replaced(tmp_path: Path) -
         await channels.close()
         assert second.get_state() is SHUTDOWN
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_who_speaks_with_one_manager_keeps_no_other_channel(tmp_path: Path) -> None:
+def test_switching_managers_closes_other_channels(tmp_path: Path) -> None:
     """Switching managers closes the previous channel, which would otherwise reconnect forever."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         channels = ManagerChannels(IdentitySource(store_with(tmp_path, TestCluster().worker())))
         first = channels.only("127.0.0.1:1")
         second = channels.only("127.0.0.1:2")
@@ -51,13 +51,13 @@ def test_who_speaks_with_one_manager_keeps_no_other_channel(tmp_path: Path) -> N
         assert channels.only("127.0.0.1:2") is second
         await channels.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_slow_manager_is_reached_at_the_first_attempt(tmp_path: Path) -> None:
     """A distant or busy manager may need much longer for a handshake than the first reconnection delay."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         address = f"unix://{tmp_path}/s"
         server = grpc.aio.server()
         server.add_insecure_port(address)  # listens, but does not answer before it starts
@@ -69,4 +69,4 @@ def test_a_slow_manager_is_reached_at_the_first_attempt(tmp_path: Path) -> None:
         await server.stop(None)
         assert code is grpc.StatusCode.UNIMPLEMENTED
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
-def config_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def config_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Provides an empty configuration directory."""
     monkeypatch.setenv("ORCH_CONFIG", str(tmp_path / "config"))
     monkeypatch.delenv("ORCH_HOST", raising=False)
@@ -39,13 +39,13 @@ def context_of(name: str, identity: Identity, *endpoints: str) -> Context:
 def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -> None:
     """A context from `cluster user add` can be imported and used remotely, within the limits of its role."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         host = f"unix://{manager.socket}"
         file = tmp_path / "rita.orch-context"
-        made = await orch("--host", host, "cluster", "user", "add", "rita", "--role", "read", "-o", str(file))
-        assert made.status == 0, made.err
+        created = await orch("--host", host, "cluster", "user", "add", "rita", "--role", "read", "-o", str(file))
+        assert created.status == 0, created.err
         assert file.stat().st_mode & 0o777 == 0o600
-        assert "PRIVATE KEY" not in made.out + made.err
+        assert "PRIVATE KEY" not in created.out + created.err
         imported = await orch("context", "import", "prod", str(file))
         assert (imported.status, imported.out) == (0, "prod\n"), imported.err
         assert (await orch("context", "use", "prod")).status == 0
@@ -55,20 +55,20 @@ def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -
         assert removed.status == 1
         assert "user rita (read) may not do this" in removed.err
         token = await orch("cluster", "token", "worker")
-        assert "who may: users with the role admin, root on a manager's host" in token.err
+        assert "allowed callers: users with the role admin, root on a manager's host" in token.err
         listed = await orch("context", "ls", "--format", "{{.Id}} {{.Endpoint}} {{.User}} {{.Error}}")
         assert f"prod {manager.address} rita (read)" in listed.out
         audited = manager.log.read_text()
         assert 'caller=local method=CA/IssueUserCertificate object="user rita" outcome=OK' in audited
         assert 'caller="user rita (read)" method=Control/RemoveStack object="stack shop"' in audited
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """ORCH_HOST accepts a context name, or tcp://HOST:PORT with the certificate of a matching context."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         admin = manager.cluster.user("anna", CertificateRole.USER_ADMIN)
         # The context's first manager is unreachable, so the next one is tried.
         ContextStore().save(context_of("prod", admin, "127.0.0.1:1", str(manager.address)))
@@ -87,13 +87,13 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
         local = await orch("node", "info")
         assert "this command must run on the node itself" in local.err
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
     """Expired, foreign and unreachable contexts each produce a specific error with advice."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         store = ContextStore()
         expired = manager.cluster.user("old", CertificateRole.USER_ADMIN, lifetime_ms=DAY_MS, age_ms=2 * DAY_MS)
         store.save(context_of("expired", expired, str(manager.address)))
@@ -101,26 +101,26 @@ def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
         store.save(context_of("foreign", foreign, str(manager.address)))
         store.save(context_of("gone", manager.cluster.user("anna", CertificateRole.USER_ADMIN), "127.0.0.1:1"))
         for name, why, advice in (
-            ("expired", "the certificate expired on", "have an admin issue another: orch cluster user add"),
-            ("foreign", "the manager's certificate is of another cluster", "check the address"),
+            ("expired", "the certificate expired on", "ask an admin for a new one: orch cluster user add"),
+            ("foreign", "the manager's certificate belongs to another cluster", "check the address"),
             ("gone", "127.0.0.1:1: Connection refused", "orch context inspect shows the addresses"),
         ):
-            ran = await orch("--host", name, "node", "ls")
-            assert ran.status == 1
-            assert why in ran.err
-            assert advice in ran.err
+            result = await orch("--host", name, "node", "ls")
+            assert result.status == 1
+            assert why in result.err
+            assert advice in result.err
         listed = await orch("context", "ls", "--format", "{{.Id}}: {{.Error}}")
         assert "expired: the certificate expired on" in listed.out
         no_such = await orch("--host", "nowhere", "node", "ls")
         assert "neither an address nor the name of a context" in no_such.err
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
-def test_a_context_goes_from_machine_to_machine(tmp_path: Path, config_folder: Path) -> None:
+def test_a_context_can_be_exported_and_imported(tmp_path: Path, config_directory: Path) -> None:
     """An exported context can be imported under any name. Keys stay private, and nothing is overwritten."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         identity = TestCluster().user("anna", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
         for part, content in (
             ("cert", identity.certificate_pem),
@@ -129,10 +129,10 @@ def test_a_context_goes_from_machine_to_machine(tmp_path: Path, config_folder: P
         ):
             (tmp_path / part).write_bytes(content)
         files = [word for part in ("cert", "key", "ca") for word in (f"--{part}", str(tmp_path / part))]
-        made = await orch("context", "create", "one", "--endpoint", "tcp://10.0.0.5", "--endpoint", "m2:9", *files)
-        assert made.status == 0, made.err
-        kept = config_folder / "contexts" / "one.json"
-        assert (kept.stat().st_mode & 0o777, kept.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+        created = await orch("context", "create", "one", "--endpoint", "tcp://10.0.0.5", "--endpoint", "m2:9", *files)
+        assert created.status == 0, created.err
+        stored = config_directory / "contexts" / "one.json"
+        assert (stored.stat().st_mode & 0o777, stored.parent.stat().st_mode & 0o777) == (0o600, 0o700)
         file = tmp_path / "out"
         assert (await orch("context", "export", "one", str(file))).status == 0
         assert file.stat().st_mode & 0o777 == 0o600
@@ -148,31 +148,31 @@ def test_a_context_goes_from_machine_to_machine(tmp_path: Path, config_folder: P
         await orch("context", "use", "default")
         assert (await orch("context", "rm", "two", "one")).out == "two\none\n"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(
     "text", ["", "{}", "[]", '{"orch_context": 2}', '{"orch_context": 1, "name": "x", "endpoints": []}', "\x00"]
 )
-def test_foreign_files_are_no_contexts(tmp_path: Path, text: str) -> None:
+def test_invalid_context_files_are_rejected(tmp_path: Path, text: str) -> None:
     """Importing an invalid file fails and stores nothing."""
     (tmp_path / "file").write_text(text)
 
-    async def story() -> None:
-        ran = await orch("context", "import", "x", str(tmp_path / "file"))
-        assert ran.status == 1
-        assert "cannot read the context in" in ran.err
+    async def scenario() -> None:
+        result = await orch("context", "import", "x", str(tmp_path / "file"))
+        assert result.status == 1
+        assert "cannot read the context in" in result.err
         assert ContextStore().names() == []
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_names_cannot_leave_the_folder(config_folder: Path) -> None:
+def test_context_names_cannot_escape_the_directory(config_directory: Path) -> None:
     """A context name cannot be a path."""
     for name in ("../x", "a/b", "", ".hidden", "default"):
         with pytest.raises(UsageError):
             ContextStore().load(name)
-    config_folder.mkdir(exist_ok=True)
-    (config_folder / "current").write_text("gone\n")
+    config_directory.mkdir(exist_ok=True)
+    (config_directory / "current").write_text("gone\n")
     with pytest.raises(CliError, match="there is no context 'gone'"):
         connection.find_target()

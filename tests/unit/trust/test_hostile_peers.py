@@ -25,7 +25,7 @@ from orch_rpc.connection_limits import Connection, excess, parse_peer
 from orch_rpc.errors import InvalidArgument, PermissionDenied, rpc_errors
 from orch_rpc.identity import Identity
 from orch_rpc.tls import joining_channel, manager_channel
-from unit.trust.real_manager import FOUNDER, RealManager, with_manager
+from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 
 pytestmark = pytest.mark.slow
 
@@ -73,10 +73,10 @@ async def attach_as(manager: RealManager, identity: Identity, hostname: str) -> 
 def test_host_names_are_unique_and_only_an_administrator_changes_them(tmp_path: Path) -> None:
     """Neither joining nor reporting gives a worker another node's name, a new name, or engine labels."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         token = (await manager.tokens()).worker
         await join(manager.address, token, hostname="vault")
-        for name in ("vault", "VAULT", "one", FOUNDER, FOUNDER[:5]):
+        for name in ("vault", "VAULT", "one", FIRST_MANAGER, FIRST_MANAGER[:5]):
             with pytest.raises(PermissionDenied, match=f"host name {name} "):
                 await join(manager.address, token, hostname=name)
         thief = (await join(manager.address, token, hostname="x")).identity
@@ -99,13 +99,13 @@ def test_host_names_are_unique_and_only_an_administrator_changes_them(tmp_path: 
         node = await attach_as(manager, thief, "unused")
         assert (node.description.hostname, node.status.message) == ("unused", "")
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_floods_leave_room_for_others(tmp_path: Path) -> None:
     """Unfinished calls do not stop joining, idle connections do not displace a session, and workers are limited."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         token = (await manager.tokens()).worker
         async with AsyncExitStack() as stack:
             unfinished = []
@@ -131,13 +131,13 @@ def test_floods_leave_room_for_others(tmp_path: Path) -> None:
             calls = [channel.unary_unary("/orch.v1.Control/List")(b"") for _ in range(defaults.PEER_CALL_BURST + 50)]
             assert "calls too often" in "".join([await call.details() for call in calls])
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_metrics_ports_limit_connections() -> None:
     """One address cannot hold many connections to the metrics port of a manager or an agent."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         port = free_ports(2)
         server = MetricsServer(CollectorRegistry(), f"127.0.0.1:{port}")
         await server.start()
@@ -149,7 +149,7 @@ def test_metrics_ports_limit_connections() -> None:
             stop()
             await server.stop()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_cluster_traffic_has_reserved_room() -> None:

@@ -54,7 +54,7 @@ def apply_request(name: str = "shop", *services: ServiceSpec, **fields: list[str
     return control.ApplyStackRequest(spec=StackSpec(name=name, services=services or (service(),), **fields))  # type: ignore[arg-type]
 
 
-def test_its_own_stack_may_be_deployed_changed_and_removed(scope: StackScope) -> None:
+def test_a_limited_user_can_manage_their_own_stacks(scope: StackScope) -> None:
     """A limited user can manage everything in a stack with the prefix, including secrets and volumes."""
 
     def own(spec: ServiceSpec) -> None:
@@ -89,7 +89,7 @@ def test_its_own_stack_may_be_deployed_changed_and_removed(scope: StackScope) ->
         ("UnlockKey", control.UnlockKeyRequest()),
     ],
 )
-def test_what_is_not_its_own_is_refused(scope: StackScope, method: str, request_: object) -> None:
+def test_other_stacks_are_denied(scope: StackScope, method: str, request_: object) -> None:
     """Other stacks, their objects and methods without a scope check are denied."""
     with pytest.raises(PermissionDenied):
         scope(LIMITED, f"Control/{method}", request_)
@@ -159,7 +159,7 @@ def test_a_limited_user_cannot_unblock_cloud_metadata() -> None:
             StackScope(PendingState(State()))(LIMITED, f"Control/{method}", request)
 
 
-def test_a_command_runs_in_its_own_tasks_only(scope: StackScope) -> None:
+def test_exec_into_another_stack_is_denied(scope: StackScope) -> None:
     """Exec into another stack is denied."""
     scope(LIMITED, "Control/Exec", control.ExecRequest(start=control.ExecStart(target="shop_web")))
     with pytest.raises(PermissionDenied, match="stacks named shop, "):
@@ -271,7 +271,7 @@ def test_a_reference_is_checked_again_when_it_is_written() -> None:
         write(Transaction(state, 0))
 
 
-def test_answers_of_nodes_omit_other_stacks() -> None:
+def test_node_responses_omit_other_stacks() -> None:
     """A limited user gets the volumes and statistics of its own stacks only."""
     state, volumes, stats = State(), NodeCallResult(), NodeCallResult()
     for name in ("bank_a", "shop_a", "bank_b"):

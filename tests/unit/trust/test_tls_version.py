@@ -37,7 +37,7 @@ except Exception as error:
 """
 
 
-def version_spoken(port: int, newest: ssl.TLSVersion, certificate: Path) -> str:
+def negotiated_version(port: int, newest: ssl.TLSVersion, certificate: Path) -> str:
     """Returns the TLS version negotiated by a client limited to `newest`, or an empty string on failure."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -58,19 +58,19 @@ def version_spoken(port: int, newest: ssl.TLSVersion, certificate: Path) -> str:
 def test_a_manager_speaks_tls_1_3_only(tmp_path: Path) -> None:
     """Both manager ports reject a client that supports only TLS 1.2."""
 
-    async def story(manager: RealManager) -> None:
+    async def scenario(manager: RealManager) -> None:
         identity = manager.cluster.worker()
         certificate = tmp_path / "client.pem"
         certificate.write_bytes(identity.certificate_pem + identity.key_pem)
         for port in (manager.address.port, manager.address.port + 1):
-            assert await asyncio.to_thread(version_spoken, port, ssl.TLSVersion.TLSv1_3, certificate) == "TLSv1.3"
-            assert await asyncio.to_thread(version_spoken, port, ssl.TLSVersion.TLSv1_2, certificate) == ""
+            assert await asyncio.to_thread(negotiated_version, port, ssl.TLSVersion.TLSv1_3, certificate) == "TLSv1.3"
+            assert await asyncio.to_thread(negotiated_version, port, ssl.TLSVersion.TLSv1_2, certificate) == ""
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("module", ["orch_agent.orchd", "orch_cli.connection", "orch_manager.__main__"])
-def test_no_program_calls_a_server_that_is_older(tmp_path: Path, module: str) -> None:
+def test_clients_require_tls_1_3(tmp_path: Path, module: str) -> None:
     """Clients reject a server that supports only TLS 1.2, even if its certificate is valid."""
     cluster = TestCluster()
     store_with(tmp_path / "client", cluster.worker())
@@ -78,10 +78,10 @@ def test_no_program_calls_a_server_that_is_older(tmp_path: Path, module: str) ->
     (tmp_path / "server.pem").write_bytes(manager.certificate_pem + manager.key_pem)
     script = _CLIENT.format(module=module)
 
-    async def told(newest: ssl.TLSVersion) -> list[str]:
+    async def handshake_versions(newest: ssl.TLSVersion) -> list[str]:
         versions: list[str] = []
 
-        async def met(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def on_connect(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             versions.append(writer.get_extra_info("ssl_object").version())
             writer.close()
 
@@ -89,12 +89,12 @@ def test_no_program_calls_a_server_that_is_older(tmp_path: Path, module: str) ->
         context.load_cert_chain(tmp_path / "server.pem")
         context.maximum_version = newest
         context.set_alpn_protocols(["h2"])
-        server = await asyncio.start_server(met, "127.0.0.1", 0, ssl=context)
+        server = await asyncio.start_server(on_connect, "127.0.0.1", 0, ssl=context)
         async with server:
             address = parse_address(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
             command = [sys.executable, "-c", script, str(address), str(tmp_path / "client")]
             await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=40)
         return versions
 
-    assert "TLSv1.3" in asyncio.run(told(ssl.TLSVersion.TLSv1_3))
-    assert asyncio.run(told(ssl.TLSVersion.TLSv1_2)) == []
+    assert "TLSv1.3" in asyncio.run(handshake_versions(ssl.TLSVersion.TLSv1_3))
+    assert asyncio.run(handshake_versions(ssl.TLSVersion.TLSv1_2)) == []

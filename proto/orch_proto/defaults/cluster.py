@@ -1,0 +1,152 @@
+"""Defaults and limits for scheduling, agents, managers and Raft."""
+
+from typing import Final
+
+from orch_proto.defaults.table import MIB, SettingGroup
+
+_group = SettingGroup("Scheduling")
+FAULTY_NODE_FAILURES: Final = _group.add("task failures that deprioritise a node", 5, "count", "default", "as in Swarm")
+FAULTY_NODE_WINDOW_MS: Final = _group.add("window of those failures", 300_000, "ms", "default", "as in Swarm")
+TASK_HISTORY_MAX: Final = _group.add("maximum task history per slot", 1_000, "count", "limit", "bounds the store")
+JOB_VOLUME_CLAIMS: Final = _group.add(
+    "volume claims of a job", 16, "count", "limit", "per node and volume; keeps node objects small"
+)
+TASK_HISTORY: Final = _group.add("task history per slot", 5, "count", "default", "as in Swarm")
+
+_group = SettingGroup("Agents and managers")
+HEARTBEAT_PERIOD_MIN_MS: Final = _group.add(
+    "shortest heartbeat period", 500, "ms", "limit", "with less, a busy host would be marked as down"
+)
+HEARTBEAT_PERIOD_MAX_MS: Final = _group.add(
+    "longest heartbeat period", 300_000, "ms", "limit", "detecting a dead node takes three periods"
+)
+HEARTBEAT_PERIOD_MS: Final = _group.add("heartbeat", 5_000, "ms", "default", "as in Swarm")
+HEARTBEAT_JITTER_MS: Final = _group.add("heartbeat jitter", 500, "ms", "default", "as in Swarm")
+HEARTBEAT_GRACE_PERIODS: Final = _group.add("heartbeats missed until DOWN", 3, "count", "default", "as in Swarm")
+HEARTBEAT_GRACE_PERIODS_UNKNOWN: Final = _group.add(
+    "heartbeats missed after a change of leader",
+    6,
+    "count",
+    "default",
+    "as in Swarm: nodes need time to find the new leader",
+)
+ORPHANED_AFTER_MS: Final = _group.add(
+    "node down until its tasks are ORPHANED", 86_400_000, "ms", "default", "as in Swarm"
+)
+AGENT_BACKOFF_FIRST_MS: Final = _group.add("agent's first backoff", 100, "ms", "default", "as in Swarm")
+AGENT_BACKOFF_LAST_MS: Final = _group.add("agent's longest backoff", 8_000, "ms", "default", "as in Swarm")
+CONNECT_TIMEOUT_MS: Final = _group.add(
+    "connecting to a node", 2_000, "ms", "limit", "covers the TLS handshake with a distant or busy host"
+)
+SHUTDOWN_LEADER_WAIT_MS: Final = _group.add(
+    "a stopping node's wait for the leader", 3_000, "ms", "limit", "covers an election; then it proceeds alone"
+)
+SYSTEMD_CALL_MS: Final = _group.add("wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
+ALONE_AFTER_MS: Final = _group.add(
+    "time disconnected before an agent restarts tasks itself",
+    15_000,
+    "ms",
+    "default",
+    "longer than a leader election; a leader that cannot reach the node has marked it DOWN by then",
+)
+REPLACEMENTS_KEPT: Final = _group.add(
+    "task history per slot on a disconnected agent",
+    5,
+    "count",
+    "default",
+    "as on the leader, or max_attempts + 1 if that is larger",
+)
+STATUS_BATCH_ITEMS: Final = _group.add("task statuses in one batch", 10_000, "count", "limit", "as in Swarm")
+ASSIGNMENT_BATCH_CHANGES: Final = _group.add("changes in one assignment message", 100, "count", "limit", "as in Swarm")
+DESCRIPTION_REFRESH_MS: Final = _group.add("node description refresh", 20_000, "ms", "default", "as in Swarm")
+NODE_CHECK_INTERVAL_MS: Final = _group.add("node health check interval", 2_000, "ms", "default", "cheap when idle")
+NODE_PROCESS_SILENT_CHECKS: Final = _group.add(
+    "unanswered checks that make a node unhealthy", 5, "count", "limit", "longer than a helper process's restart"
+)
+NODE_PROCESS_CRASHES: Final = _group.add(
+    "checks with a crash that make a node unhealthy", 5, "count", "limit", "a single crash harms no task"
+)
+NODE_PROCESS_STABLE_MS: Final = _group.add(
+    "time after which crashes are forgotten", 15_000, "ms", "default", "three times the longest restart delay"
+)
+NODE_FREE_STATE_BYTES: Final = _group.add(
+    "free space needed in the state directory", 64 << 20, "bytes", "limit", "a manager can still record the problem"
+)
+NODE_FREE_RUN_BYTES: Final = _group.add(
+    "free space needed in the run directory", 1 << 20, "bytes", "limit", "the records and secrets of a task"
+)
+NODE_PROBLEMS: Final = _group.add("problems that a node reports", 8, "count", "limit", "pending tasks repeat them")
+NODE_TEXT_LENGTH: Final = _group.add(
+    "characters in a node's name or problem", 253, "count", "limit", "the longest DNS name (RFC 1035)"
+)
+NODE_FREE_INODES: Final = _group.add("free inodes needed", 100, "count", "limit", "the files of a few tasks")
+RPC_TIMEOUT_MS: Final = _group.add("unary call", 10_000, "ms", "default", "allows for a sync on a slow disk")
+LEADER_WAIT_MS: Final = _group.add(
+    "wait for a leader", 5_000, "ms", "default", "longer than an election; then the call fails"
+)
+MANAGER_PROBE_TIMEOUT_MS: Final = _group.add(
+    "probe of another manager", 2000, "ms", "limit", "`cluster info` must answer without a quorum"
+)
+NODE_CALL_TIMEOUT_MS: Final = _group.add("call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout")
+CLIENT_PROBE_INTERVAL_MS: Final = _group.add(
+    "silence before `orch` probes its manager", 500, "ms", "default", "a probe is one empty read"
+)
+CLIENT_PROBE_TIMEOUT_MS: Final = _group.add(
+    "probe of a manager by `orch`", 1_500, "ms", "default", "two missed probes outlast an election"
+)
+CLIENT_RECONNECT_MS: Final = _group.add(
+    "time that `orch` spends reconnecting", 30_000, "ms", "default", "enough for a manager to restart"
+)
+TRANSFER_PROGRESS_MS: Final = _group.add(
+    "interval of image transfer progress", 250, "ms", "default", "looks continuous on a terminal"
+)
+DISK_CALL_TIMEOUT_MS: Final = _group.add(
+    "call that scans a node's disk", 60_000, "ms", "default", "allows for millions of files"
+)
+WATCH_QUEUE_EVENTS: Final = _group.add(
+    "events a slow watcher may lag", 10_000, "count", "limit", "then it must restart its watch"
+)
+RECONCILE_INTERVAL_MS: Final = _group.add(
+    "reconciliation of kernel state", 30_000, "ms", "default", "drift is repaired within half a minute"
+)
+MANAGER_PORT: Final = _group.add("manager port", 2377, "port", "default", "as in Swarm")
+JOIN_PORT_OFFSET: Final = _group.add(
+    "join port, relative to the manager port",
+    1,
+    "count",
+    "default",
+    "joining nodes have no certificate yet, and the manager port requires one",
+)
+NODE_METRICS_PORT: Final = _group.add("metrics of a node", 9323, "port", "default", "Docker's engine port")
+MANAGER_METRICS_PORT: Final = _group.add("metrics of a manager", 9324, "port", "default", "next to the node's port")
+
+BACKUP_BYTES: Final = _group.add("largest backup", 2 * 1024 * MIB, "bytes", "limit", "the state is held in memory")
+
+_group = SettingGroup("Consensus")
+SNAPSHOT_INTERVAL_ENTRIES: Final = _group.add("entries between snapshots", 10_000, "count", "default", "as in Swarm")
+KEEP_ENTRIES: Final = _group.add(
+    "entries kept behind a snapshot", 500, "count", "default", "as in Swarm, for slow followers"
+)
+RAFT_HEARTBEAT_MS: Final = _group.add("heartbeat of the leader", 100, "ms", "default", "as in etcd")
+RAFT_ELECTION_MS: Final = _group.add(
+    "minimum election timeout",
+    800,
+    "ms",
+    "default",
+    "randomised up to twice this, which elects a new leader within 2 s",
+)
+RAFT_CHUNK_BYTES: Final = _group.add("snapshot chunk", MIB, "bytes", "limit", "below gRPC's limit")
+RAFT_CHUNK_TIMEOUT_MS: Final = _group.add(
+    "snapshot chunk timeout", 10_000, "ms", "default", "a slower receiver counts as unreachable"
+)
+RAFT_QUEUE_MESSAGES: Final = _group.add(
+    "messages queued for one manager", 4096, "count", "limit", "as in Swarm; the excess is dropped and resent"
+)
+RAFT_QUEUE_BYTES: Final = _group.add("data queued for one manager", 64 * MIB, "bytes", "limit", "bounds memory")
+PROPOSAL_TIMEOUT_MS: Final = _group.add(
+    "proposal",
+    10_000,
+    "ms",
+    "default",
+    "a write never hangs (Swarm: no timeout); the error says that the outcome is unknown",
+)

@@ -1,0 +1,86 @@
+"""Defaults and limits for certificates, connections, the audit log and quotas."""
+
+from typing import Final
+
+from orch_proto.defaults.table import KIB, MIB, SettingGroup
+
+_group = SettingGroup("Trust")
+NODE_CERTIFICATE_LIFETIME_MS: Final = _group.add(
+    "node certificate lifetime", 7_776_000_000, "ms", "default", "as in Swarm: 90 days"
+)
+NODE_CERTIFICATE_MIN_LIFETIME_MS: Final = _group.add(
+    "shortest node certificate lifetime", 3_600_000, "ms", "limit", "as in Swarm: an hour"
+)
+ROOT_CERTIFICATE_LIFETIME_MS: Final = _group.add(
+    "root certificate lifetime", 630_720_000_000, "ms", "default", "as in Swarm: 20 years"
+)
+CERTIFICATE_BACKDATE_MS: Final = _group.add(
+    "certificate backdating", 3_600_000, "ms", "default", "as in Swarm: tolerates clock skew"
+)
+RENEWAL_EARLIEST: Final = _group.add(
+    "earliest renewal, as a fraction of the lifetime", 0.5, "ratio", "default", "as in Swarm: leaves time to retry"
+)
+RENEWAL_LATEST: Final = _group.add(
+    "latest renewal, as a fraction of the lifetime", 0.8, "ratio", "default", "as in Swarm: spreads out renewals"
+)
+USER_CERTIFICATE_LIFETIME_MS: Final = _group.add(
+    "user certificate lifetime", 2_592_000_000, "ms", "default", "30 days, because it cannot be revoked"
+)
+USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _group.add(
+    "longest user certificate lifetime", 31_622_400_000, "ms", "limit", "a leap year"
+)
+CONNECTIONS: Final = _group.add("connections to a gRPC port", 8192, "count", "limit", "also holds during a burst")
+ANONYMOUS_CONNECTIONS: Final = _group.add(
+    "unauthenticated connections to a port", 512, "count", "limit", "the busiest addresses lose theirs first"
+)
+ANONYMOUS_CONNECTIONS_PER_ADDRESS: Final = _group.add(
+    "unauthenticated connections from one address", 64, "count", "limit", "the oldest are closed"
+)
+ANONYMOUS_CONNECTION_MS: Final = _group.add(
+    "lifetime of an unauthenticated connection", 30_000, "ms", "limit", "enough to join or to scrape"
+)
+CONNECTIONS_PER_CERTIFICATE: Final = _group.add(
+    "connections of one node or user", 256, "count", "limit", "the oldest are closed"
+)
+JOIN_CALLS: Final = _group.add(
+    "open calls on a connection to the join port", 2, "count", "limit", "a joining node needs one"
+)
+CALLS_PER_CERTIFICATE: Final = _group.add(
+    "open calls of one worker or user", 1024, "count", "limit", "each exec or log stream is one"
+)
+UPLOADS_PER_CERTIFICATE: Final = _group.add(
+    "requests read at once from a worker or user", 4, "count", "limit", "the others wait"
+)
+UPLOAD_TIMEOUT_MS: Final = _group.add(
+    "time to send a request", 120_000, "ms", "limit", "the largest stack at 1.5 Mbit/s"
+)
+SMALL_REQUEST_BYTES: Final = _group.add(
+    "request of a worker or joining node", 64 * 1024, "bytes", "limit", "a few certificates"
+)
+PEER_CALLS_PER_SECOND: Final = _group.add(
+    "calls of a method per second and peer", 2, "count", "limit", "for users, only denied calls count"
+)
+PEER_CALL_BURST: Final = _group.add(
+    "burst of calls of a method per peer", 200, "count", "limit", "many nodes can join from one address"
+)
+NODE_WRITE_BYTES_PER_SECOND: Final = _group.add(
+    "writes per second caused by a node", 256 * 1024, "bytes", "limit", "task progress is not counted"
+)
+NODE_WRITE_BURST_BYTES: Final = _group.add(
+    "burst of writes caused by a node", 32 * MIB, "bytes", "limit", "all statuses after a reconnect"
+)
+LIMIT_REPORT_INTERVAL_MS: Final = _group.add(
+    "interval between audit entries about a flood", 10_000, "ms", "limit", "keeps the log readable"
+)
+
+_group = SettingGroup("Audit log and quotas")
+LIMITED_USER_PORTS: Final = _group.add(
+    "ports that a user with a stack prefix may publish", 1024, "count", "limit", "an eighth of a node's port table"
+)
+QUOTA_CLAIMS_BYTES: Final = _group.add("volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
+AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
+AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
+AUDIT_TEXT_CHARACTERS: Final = _group.add("length of an audit field", 400, "count", "limit", "callers choose names")
+AUDIT_PAGE_RECORDS: Final = _group.add("audit records per response", 500, "count", "limit", "fits in a message")
+AUDIT_DENIALS: Final = _group.add("denials per window", 60, "count", "limit", "per caller and method; then counted")
+AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default", "one summary a minute in a flood")

@@ -1,0 +1,137 @@
+"""Defaults and limits for services, health checks, logs and deploys."""
+
+from typing import Final
+
+from orch_proto.defaults.table import KIB, MIB, SettingGroup
+
+_group = SettingGroup("Services")
+REPLICAS: Final = _group.add("replicas", 1, "count", "default", "as in Swarm")
+RESTART_DELAY_MS: Final = _group.add("restart_policy.delay", 5_000, "ms", "default", "as in Swarm")
+RESTART_MAX_DELAY_MS: Final = _group.add(
+    "maximum restart backoff",
+    300_000,
+    "ms",
+    "default",
+    "a crash loop slows to one restart in five minutes (Swarm: constant delay); a delay of 0 s stays 0 for "
+    "the first failures",
+)
+RESTART_BACKOFF_RESET_MS: Final = _group.add(
+    "restart backoff reset", 600_000, "ms", "default", "a task that ran for ten minutes is not in a crash loop"
+)
+RESTART_BACKOFF_FREE: Final = _group.add(
+    "restarts before backoff", 3, "count", "default", "a brief outage must not slow down recovery"
+)
+RESTART_BACKOFF_BASE_MS: Final = _group.add(
+    "restart backoff base", 100, "ms", "default", "the backoff starts from this value if the restart delay is shorter"
+)
+NODE_POLICY: Final = _group.add_text(
+    "node policy",
+    "bind:/srv bind:/mnt bind:/data bind:/var/lib/orch/binds bind-ro:/etc/localtime bind-ro:/etc/timezone",
+    "data directories and the time zone; any other path may hold the node's programs or secrets",
+)
+VOLUME_MOUNT_TIMEOUT_MS: Final = _group.add(
+    "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not answer"
+)
+VOLUME_COPY_TIMEOUT_MS: Final = _group.add(
+    "copying image content to a mounted volume", 600_000, "ms", "limit", "many small files over a slow network"
+)
+CLOCK_TOLERANCE_MS: Final = _group.add(
+    "clock tolerance", 2_000, "ms", "default", "the leader corrects timestamps for larger clock steps and offsets"
+)
+OLD_TASK_WAIT_MS: Final = _group.add(
+    "wait for the old task",
+    60_000,
+    "ms",
+    "default",
+    "as in Swarm: a replacement stays READY until the old one has stopped",
+)
+UPDATE_PARALLELISM: Final = _group.add(
+    "update_config.parallelism", 1, "count", "default", "as in Swarm; 0 means all at once"
+)
+UPDATE_DELAY_MS: Final = _group.add("update_config.delay", 0, "ms", "default", "as in Swarm")
+UPDATE_MONITOR_MS: Final = _group.add("update_config.monitor", 5_000, "ms", "default", "as in Swarm")
+UPDATE_MAX_FAILURE_RATIO: Final = _group.add("update_config.max_failure_ratio", 0.0, "ratio", "default", "as in Swarm")
+UPDATE_PROGRESS_DEADLINE_MS: Final = _group.add(
+    "update progress deadline", 600_000, "ms", "default", "an update never hangs (Swarm: no deadline)"
+)
+STOP_GRACE_MS: Final = _group.add("stop_grace_period", 10_000, "ms", "default", "as in Swarm; then SIGKILL")
+STOP_SIGNAL: Final = _group.add_text("stop_signal", "SIGTERM", "as in Swarm, unless the image names one")
+STOP_DELAY_MS: Final = _group.add(
+    "x-orch.stop_delay",
+    2_000,
+    "ms",
+    "default",
+    "the longest wait for connections to drain before the stop signal; usually much shorter",
+)
+DISCONNECT_GRACE_MS: Final = _group.add(
+    "x-orch.disconnect_grace", 0, "ms", "default", "as in Swarm: replaced when the node is DOWN"
+)
+SHM_SIZE_BYTES: Final = _group.add("shm_size", 64 * MIB, "bytes", "default", "as in Docker")
+STORAGE_SIZE_BYTES: Final = _group.add(
+    "storage_opt.size", 10240 * MIB, "bytes", "default", "one task's writable layer (Docker: unlimited)"
+)
+BUILD_STEP_BYTES: Final = _group.add(
+    "writable layer of a build step", 32768 * MIB, "bytes", "limit", "enough for GPU toolkits"
+)
+STORAGE_MIN_BYTES: Final = _group.add("smallest storage_opt.size", MIB, "bytes", "limit", "room for a file system")
+PIDS_LIMIT: Final = _group.add("resources.limits.pids", 4096, "count", "default", "contains a fork bomb")
+MIN_NANO_CPUS: Final = _group.add(
+    "smallest CPU limit or reservation", 1_000_000, "nano CPUs", "limit", "as in Swarm: 0.001 CPU"
+)
+MIN_MEMORY_BYTES: Final = _group.add("smallest memory limit or reservation", 4 * MIB, "bytes", "limit", "as in Swarm")
+MAX_REPLICAS: Final = _group.add(
+    "replicas of one service", 10_000, "count", "limit", "one service must not fill the store"
+)
+NOFILE_SOFT: Final = _group.add("ulimit nofile, soft", 1024, "count", "default", "CIS: a default ulimit is set")
+NOFILE_HARD: Final = _group.add(
+    "ulimit nofile, hard", 524_288, "count", "default", "CIS; lowered to the node's own hard limit"
+)
+
+_group = SettingGroup("Health checks")
+HEALTH_INTERVAL_MS: Final = _group.add("interval", 30_000, "ms", "default", "as in Docker")
+HEALTH_TIMEOUT_MS: Final = _group.add("timeout", 30_000, "ms", "default", "as in Docker")
+HEALTH_RETRIES: Final = _group.add("retries", 3, "count", "default", "as in Docker")
+HEALTH_START_PERIOD_MS: Final = _group.add("start_period", 0, "ms", "default", "as in Docker")
+HEALTH_START_INTERVAL_MS: Final = _group.add(
+    "start_interval", 5_000, "ms", "default", "as in Docker; used within the start period"
+)
+HEALTH_OUTPUT_BYTES: Final = _group.add("stored output of a probe", 4096, "bytes", "limit", "as in Docker")
+HOOK_TIMEOUT_MS: Final = _group.add(
+    "post_start timeout", 300_000, "ms", "limit", "exposes a hung start; most hooks take a second"
+)
+HEALTH_MIN_MS: Final = _group.add("smallest interval or timeout", 1, "ms", "limit", "as in Docker")
+
+_group = SettingGroup("Logs")
+LOG_DRIVER: Final = _group.add_text("driver", "json-file", "as in Docker")
+LOG_MAX_SIZE_BYTES: Final = _group.add(
+    "max-size", 10 * MIB, "bytes", "default", "rotation is on by default (Docker: off)"
+)
+LOG_TOTAL_BYTES: Final = _group.add(
+    "max-size times max-file", 2048 * MIB, "bytes", "limit", "one task's log; max-size is lowered to fit"
+)
+LOG_FILES_LIMIT: Final = _group.add("largest max-file", 1000, "count", "limit", "each rotation renames every file")
+LOG_MAX_FILES: Final = _group.add("max-file", 3, "count", "default", "rotation is on by default")
+LOG_LINE_BYTES: Final = _group.add(
+    "longest record in a log file", 16 * KIB, "bytes", "limit", "as in Docker; `orch logs` joins longer lines again"
+)
+LOG_TAIL_BYTES: Final = _group.add(
+    "output of --tail per task", 64 * MIB, "bytes", "limit", "the agent holds it in memory; older output is omitted"
+)
+LOG_BATCH_BYTES: Final = _group.add(
+    "log batch", MIB, "bytes", "limit", "output is sent in batches of about this size; a line may span several"
+)
+
+_group = SettingGroup("Deploys")
+DEPLOY_TIMEOUT_MS: Final = _group.add("--timeout", 600_000, "ms", "default", "the progress deadline of an update")
+DEPLOY_PRUNE_WAIT_MS: Final = _group.add(
+    "wait for pruned objects", 30_000, "ms", "default", "then their removal continues in the background"
+)
+DEPLOY_ONE_SHOT_WAIT_MS: Final = _group.add(
+    "wait for a one-shot task", 30_000, "ms", "default", "for restart condition none, unless a monitor is set"
+)
+DEPLOY_RESTART_WAIT_MS: Final = _group.add(
+    "wait for a restart", 10_000, "ms", "default", "with a longer restart delay, the first crash fails a deploy"
+)
+DEPLOY_STARTUP_WAIT_MS: Final = _group.add(
+    "wait for a restart during startup", 60_000, "ms", "default", "the same, for a crash while other services start"
+)

@@ -1,0 +1,67 @@
+"""Defaults and limits for names, objects, messages and images."""
+
+from typing import Final
+
+from orch_proto.defaults.table import KIB, MIB, SettingGroup
+
+_group = SettingGroup("Names and sizes")
+SERVICE_NAME_LENGTH: Final = _group.add("service name", 63, "count", "limit", "a DNS label")
+SECRET_NAME_LENGTH: Final = _group.add("secret or config name", 64, "count", "limit", "as in Swarm")
+STACK_NAME_LENGTH: Final = _group.add("stack name", 63, "count", "limit", "a DNS label")
+SECRET_BYTES: Final = _group.add("secret", 500 * KIB, "bytes", "limit", "as in Swarm")
+CONFIG_BYTES: Final = _group.add("config", 1000 * KIB, "bytes", "limit", "as in Swarm")
+TEMPLATE_INSERTED_BYTES: Final = _group.add(
+    "text that templates insert", 2 * MIB, "bytes", "limit", "per service, secret or config; it is held in memory"
+)
+NODE_CLAIMS_BYTES: Final = _group.add(
+    "volume claims of a node", 256 * KIB, "bytes", "limit", "about 6,000; the node fits into one log entry"
+)
+SERVICE_CLAIMS_BYTES: Final = _group.add(
+    "volume claims of a service on a node", 64 * KIB, "bytes", "limit", "leaves room for other services"
+)
+STACK_HISTORY: Final = _group.add("stack versions kept", 10, "count", "limit", "about a week of deploys")
+STACK_HISTORY_BYTES: Final = _group.add(
+    "earlier versions of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"
+)
+SPEC_BYTES: Final = _group.add("specification of one object", MIB, "bytes", "limit", "every task holds a copy")
+STACK_BYTES: Final = _group.add(
+    "stack with its configs and secrets", 16 * MIB, "bytes", "limit", "a deploy is one transaction"
+)
+MESSAGE_BYTES: Final = _group.add(
+    "gRPC message of Raft or assignments", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's"
+)
+REQUEST_BYTES: Final = _group.add("gRPC request", 20 * MIB, "bytes", "limit", "the largest stack and its source")
+RESPONSE_BYTES: Final = _group.add("gRPC response", 128 * MIB, "bytes", "limit", "plans, and responses from all nodes")
+LIST_PAGE_BYTES: Final = _group.add("page of a list", 3 * MIB, "bytes", "limit", "below gRPC's default limit")
+ENTRY_BYTES: Final = _group.add("Raft log entry", 1_572_864, "bytes", "limit", "Swarm's 1.5 MiB")
+BATCH_BYTES: Final = _group.add("batch of a split write", MIB, "bytes", "limit", "fits into one log entry")
+STATUS_TEXT_LENGTH: Final = _group.add(
+    "characters in a task's message or error", 16_384, "count", "limit", "the middle of longer text is omitted"
+)
+TRANSACTION_BYTES: Final = _group.add(
+    "largest transaction", 80 * MIB, "bytes", "limit", "an update of the largest stack, with what it replaces"
+)
+TRANSACTION_CHANGES: Final = _group.add("changes in a batch", 200, "count", "limit", "as in Swarm")
+STACK_FILE_BYTES: Final = _group.add("stack file", 5 * MIB, "bytes", "limit", "far larger than real stack files")
+STACK_VALUES: Final = _group.add(
+    "values in a stack", 500_000, "count", "limit", "after expanding aliases, extends and include; bounds load time"
+)
+STACK_FILES: Final = _group.add("files in a stack", 1000, "count", "limit", "counts each use by include")
+STACK_INCLUDE_DEPTH: Final = _group.add("nested includes", 64, "count", "limit", "far more than real projects use")
+FETCH_CHAINS_MAX: Final = _group.add(
+    "cached layers that a node reports", 4096, "count", "limit", "a 300 KiB request; unreported layers are sent again"
+)
+IMAGE_GC_HIGH_PERCENT: Final = _group.add(
+    "disk usage that starts image garbage collection",
+    85,
+    "%",
+    "default",
+    "as in the kubelet; Swarm never removes images",
+)
+IMAGE_GC_LOW_PERCENT: Final = _group.add("disk usage that stops it", 80, "%", "default", "as in the kubelet")
+WANTED_IMAGES_MAX: Final = _group.add(
+    "images per garbage collection query", 1000, "count", "limit", "a message of about 300 KiB"
+)
+RELAY_CHUNK_BYTES: Final = _group.add(
+    "data frame of a relay", 256 * KIB, "bytes", "limit", "keeps the event loop responsive"
+)

@@ -1,0 +1,45 @@
+"""The table in which the other modules of this package register their settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal, TypeVar
+
+Unit = Literal["", "ms", "s", "bytes", "count", "ratio", "prefix length", "port", "ticks", "nano CPUs", "%"]
+Kind = Literal["default", "limit"]
+_Value = TypeVar("_Value", int, float, str)
+
+MIB: Final = 1024 * 1024
+KIB: Final = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One row of the table: a default or a limit, with its documented name and rationale."""
+
+    group: str
+    name: str
+    value: int | float | str
+    unit: Unit
+    kind: Kind
+    reason: str
+
+
+#: All settings, in the order of their definition.
+TABLE: Final[list[Setting]] = []
+
+
+class SettingGroup:
+    """A titled section of the table."""
+
+    def __init__(self, title: str) -> None:
+        self._title = title
+
+    def add(self, name: str, value: _Value, unit: Unit, kind: Kind, reason: str) -> _Value:
+        """Registers a setting and returns its value."""
+        TABLE.append(Setting(self._title, name, value, unit, kind, reason))
+        return value
+
+    def add_text(self, name: str, value: str, reason: str) -> str:
+        """Registers a default that is a string and returns it."""
+        return self.add(name, value, "", "default", reason)
