@@ -75,14 +75,14 @@ class CAServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetRootCertificate(self, request, context):
-        """Asked without a certificate: the answer is checked against the digest in the join token.
+        """Needs no client certificate. The caller verifies the response against the digest in its join token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IssueNodeCertificate(self, request, context):
-        """With a join token (new node) or over a connection with the old certificate (renewal).
+        """A new node authenticates with a join token. A renewal authenticates with the current certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -95,21 +95,21 @@ class CAServicer:
         raise NotImplementedError('Method not implemented!')
 
     def IssueUserCertificate(self, request, context):
-        """For people: a certificate with a role, to be used from another machine.
+        """Issues a user certificate with a role, for remote access.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def JoinTokens(self, request, context):
-        """Shows the join tokens, or makes new ones: the old ones admit nobody any more.
+        """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RotateRoot(self, request, context):
-        """Begins a change of the root certificate, without downtime; `RootStatus` tells how far it is.
+        """Starts root CA rotation, which causes no downtime. `RootStatus` reports its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

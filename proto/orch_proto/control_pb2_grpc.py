@@ -141,14 +141,14 @@ class ControlServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ApplyStack(self, request, context):
-        """One transaction for the whole stack: all of it or nothing. The same stack again changes nothing.
+        """Applies a whole stack in one transaction. Applying the same stack again changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PlanStack(self, request, context):
-        """What ApplyStack would do, without doing it.
+        """Performs a dry run of ApplyStack.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -197,7 +197,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Objects as they are now, a marker, then every change.
+        """Streams the current objects, an end-of-snapshot marker, and then every change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -210,7 +210,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AuditLog(self, request, context):
-        """One page of the audit records of all managers, oldest first. Needs no quorum.
+        """Returns one page of the audit records of all managers, oldest first. Needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -230,21 +230,21 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """The whole state at one moment, in parts of at most 1 MiB: keys and secrets are in it.
+        """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UnlockKey(self, request, context):
-        """Autolock: seals every manager's data key with one that people hold.
+        """Manages autolock, which encrypts each manager's data key with a key held by the operator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CallNodes(self, request, context):
-        """A small question to one node, or to every ready node.
+        """Sends a short request to one node or to all ready nodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -257,14 +257,14 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Exec(self, request_iterator, context):
-        """Also the other calls about one running task: copy, processes, pause, attach.
+        """Runs a command in a task. Also carries the copy, processes, pause and attach calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SendToNode(self, request_iterator, context):
-        """Image load, import and build: the call, then its data.
+        """Relays an image operation, such as load, import or build, and its data to a node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

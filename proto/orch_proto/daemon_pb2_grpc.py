@@ -86,7 +86,7 @@ class DaemonServicer:
         raise NotImplementedError('Method not implemented!')
 
     def InitCluster(self, request, context):
-        """Makes a cluster of one manager. Refused when the node is in a cluster.
+        """Creates a single-manager cluster. Fails if the node is already in a cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -99,7 +99,7 @@ class DaemonServicer:
         raise NotImplementedError('Method not implemented!')
 
     def LeaveCluster(self, request, context):
-        """Stops the node's tasks and forgets the cluster.
+        """Stops the node's tasks and removes its cluster state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -112,21 +112,21 @@ class DaemonServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RecoverCluster(self, request, context):
-        """After the quorum was lost: makes this manager the only one, with all that it has; the other managers must join anew.
+        """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreCluster(self, request_iterator, context):
-        """Makes a cluster of one manager from a backup. Refused when the node is in a cluster.
+        """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Shutdown(self, request, context):
-        """Ends the daemon; with `remove_everything` its tasks, networks and kernel state too.
+        """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -46,7 +46,8 @@ class DispatcherServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Attach(self, request_iterator, context):
-        """The first message up is `open`, the first down `opened`; then assignments (one COMPLETE set, chained INCREMENTAL ones).
+        """The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set follows, and then a chain
+        of INCREMENTAL ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -134,28 +135,28 @@ class RelayServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Open(self, request_iterator, context):
-        """The first message up is `hello` with the relay's id, the first down the `call`.
+        """The agent sends `hello` with the relay ID, and the leader replies with the `call`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchImage(self, request, context):
-        """An image that another node has, for a node that a task of it is assigned to, or that was told to fetch it.
+        """Streams an image from another node. The caller must have a task that uses it, or have been asked to fetch it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WantedImages(self, request, context):
-        """Which of a node's images somebody still wants; it removes the others when its disk is full.
+        """Returns which of a node's images are still needed. The node removes the others when its disk fills up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BuildLogin(self, request, context):
-        """The cluster's login for the registry of a base image, for a manager's own node, or one that was told to build.
+        """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -65,15 +65,15 @@ class RaftServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Stream(self, request_iterator, context):
-        """One stream per direction and peer; messages of a peer arrive in order or not at all. Nothing is answered: a stream
-        ends with NOT_FOUND when the sender was removed from the cluster.
+        """One stream per peer and direction. Messages may be lost, but are never reordered, and get no response on the
+        stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request_iterator, context):
-        """A snapshot in chunks of at most 1 MiB.
+        """Transfers a snapshot in chunks of at most 1 MiB.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -64,7 +64,7 @@ def _fetch(url: str, target: Path, environment: dict[str, str], files: tuple[str
         raise CliError(what, str(error)) from error
     except FileNotFoundError as error:
         raise CliError(what, "git is not installed on this host", "install git") from error
-    directory = target / source.folder
+    directory = target / source.directory
     ignore_files = filter(Path.exists, (directory / f"{name}{IGNORE_FILE}" for name in ("", "Dockerfile", *files)))
     for path in (directory, *(directory / name for name in files), *ignore_files):
         # A symbolic link in the repository must not expose the client's files.

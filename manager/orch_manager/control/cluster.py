@@ -177,7 +177,7 @@ class ClusterApi:
                 cluster_id=clusters[0].id,
                 index=status.applied_index,
                 term=status.term,
-                made_at_unix_ms=self._clock.unix_ms(),
+                created_at_unix_ms=self._clock.unix_ms(),
                 version=self._version,
                 node_id=self._node_id,
             )

@@ -27,7 +27,7 @@ class GitSource:
 
     url: str
     ref: str
-    folder: str
+    directory: str
 
 
 def without_credentials(url: str) -> str:
@@ -42,12 +42,12 @@ def parse(text: str) -> GitSource:
         GitError: the reference or the directory is invalid.
     """
     url, _, fragment = text.partition("#")
-    ref, _, folder = fragment.partition(":")
+    ref, _, directory = fragment.partition(":")
     if ref and not _REF.match(ref):
         raise GitError(f"{ref!r} is not a valid branch, tag or commit; write URL#REF:DIR")
-    if ".." in folder.split("/"):
-        raise GitError(f"the directory {folder!r} is outside the repository")
-    return GitSource(url, ref, folder.strip("/"))
+    if ".." in directory.split("/"):
+        raise GitError(f"the directory {directory!r} is outside the repository")
+    return GitSource(url, ref, directory.strip("/"))
 
 
 def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *, keep_git: bool) -> None:

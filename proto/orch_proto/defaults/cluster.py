@@ -85,7 +85,7 @@ LEADER_WAIT_MS: Final = _group.add(
     "wait for a leader", 5_000, "ms", "default", "longer than an election; then the call fails"
 )
 MANAGER_PROBE_TIMEOUT_MS: Final = _group.add(
-    "probe of another manager", 2000, "ms", "limit", "`cluster info` must answer without a quorum"
+    "probe of another manager", 2000, "ms", "limit", "`cluster info` must work without a quorum"
 )
 NODE_CALL_TIMEOUT_MS: Final = _group.add("call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout")
 CLIENT_PROBE_INTERVAL_MS: Final = _group.add(

@@ -30,7 +30,7 @@ NODE_POLICY: Final = _group.add_text(
     "data directories and the time zone; any other path may hold the node's programs or secrets",
 )
 VOLUME_MOUNT_TIMEOUT_MS: Final = _group.add(
-    "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not answer"
+    "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not respond"
 )
 VOLUME_COPY_TIMEOUT_MS: Final = _group.add(
     "copying image content to a mounted volume", 600_000, "ms", "limit", "many small files over a slow network"

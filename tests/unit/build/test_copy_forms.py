@@ -187,7 +187,7 @@ def test_add_fetches_git_repositories(
     for wrong, message in {
         "#none": "git says",
         "#-x": "is not a valid branch",
-        "#v1:../x": "leads out",
+        "#v1:../x": "outside the repository",
         "#v1:x": "no folder x",
     }.items():
         with pytest.raises(BuildError, match=message):

@@ -126,7 +126,7 @@ def test_floods_leave_room_for_others(tmp_path: Path) -> None:
             unparsable = b"\xff" * 1_000_000
             with pytest.raises(PermissionDenied), rpc_errors("call"):
                 await channel.unary_unary("/orch.v1.Control/ApplyStack")(unparsable)
-            with pytest.raises(InvalidArgument, match="at most"), rpc_errors("call"):
+            with pytest.raises(InvalidArgument, match="is limited to"), rpc_errors("call"):
                 await channel.unary_unary(ISSUE)(unparsable)
             calls = [channel.unary_unary("/orch.v1.Control/List")(b"") for _ in range(defaults.PEER_CALL_BURST + 50)]
             assert "calls too often" in "".join([await call.details() for call in calls])
