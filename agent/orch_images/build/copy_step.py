@@ -113,9 +113,11 @@ def _cloned(job: Job, item: Instruction, word: str) -> Source:
         keep_git = bool(item.flags.get("keep-git-dir"))
         folder = job.run.download(lambda: git_source.fetch(source, job.scratch, keep_git=keep_git, agent=agent))
     tree = MergedTree((str(folder),))
-    node = tree.lookup(f"/{source.folder}")
+    node = tree.lookup(f"/{source.directory}")
     if node is None or not node.is_directory:
-        raise job.plan.dockerfile.error(item.line, f"ADD {word}: there is no folder {source.folder} in the repository")
+        raise job.plan.dockerfile.error(
+            item.line, f"ADD {word}: there is no folder {source.directory} in the repository"
+        )
     return Source(node, "", "")
 
 
