@@ -189,10 +189,10 @@ async def _manager_channel(host: str) -> AsyncIterator[Any]:
         await _check_manager_socket(target.socket)
     channels = _open_channels(target)  # first: orch_rpc restricts grpc to TLS 1.3 when it is imported
     from orch_cli.failover import FailoverChannel
-    from orch_cli.stale import wants_stale
+    from orch_cli.stale import allows_stale_reads
 
     try:
-        failover = FailoverChannel(channels, stale=wants_stale())
+        failover = FailoverChannel(channels, stale=allows_stale_reads())
         await failover.select()  # if no manager answers, the first call reports the reason
         yield failover
     finally:
@@ -224,10 +224,10 @@ async def control(host: str = "") -> AsyncIterator[ControlAsyncStub]:
         OrchError: a call fails.
     """
     async with _manager_channel(host) as channel:
-        from orch_cli.stale import StaleChannel, wants_stale
+        from orch_cli.stale import StaleChannel, allows_stale_reads
         from orch_proto.control_pb2_grpc import ControlStub
 
-        chosen: Any = StaleChannel(channel) if wants_stale() else channel
+        chosen: Any = StaleChannel(channel) if allows_stale_reads() else channel
         yield ControlStub(chosen)
 
 
@@ -245,7 +245,7 @@ async def authority(host: str = "") -> AsyncIterator[CAAsyncStub]:
         yield CAStub(channel)
 
 
-def _how_to_start() -> str:
+def _start_advice() -> str:
     if os.geteuid() == 0:
         return "start it: systemctl start orchd, or `orch playground up`"
     return "start a rootless daemon with `orchd &`, or the system daemon with: sudo systemctl start orchd"
@@ -270,7 +270,7 @@ async def daemon(host: str = "") -> AsyncIterator[DaemonAsyncStub]:
         OrchError: a call fails.
     """
     path = daemon_socket(host)
-    check_socket(path, "the node's daemon", _how_to_start())
+    check_socket(path, "the node's daemon", _start_advice())
     from orch_rpc.channels import unix_channel  # first: orch_rpc restricts grpc to TLS 1.3
 
     async with unix_channel(path) as channel:

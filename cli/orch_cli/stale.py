@@ -12,7 +12,7 @@ STALE_VARIABLE: Final = "ORCH_STALE"
 _METADATA: Final = (("orch-stale", "1"),)
 
 
-def wants_stale() -> bool:
+def allows_stale_reads() -> bool:
     """Returns whether ``--stale`` or ORCH_STALE is set."""
     return os.environ.get(STALE_VARIABLE, "") not in ("", "0")
 

@@ -41,7 +41,7 @@ def build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
     Raises:
         CliError: the build failed, or the context cannot be read.
     """
-    if spec.agents or any(map(is_remote, (spec.context, *spec.folders.values()))):
+    if spec.agents or any(map(is_remote, (spec.context, *spec.directories.values()))):
         from orch_cli.build.inputs import local_inputs  # Slow to import, and most builds do not need it.
 
         with local_inputs(spec) as local:
@@ -51,11 +51,11 @@ def build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
 
 def _build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
     request = {"version": protocol.VERSION, **encode_request(spec, progress=progress is not None)}
-    directories = {"": spec.context, **spec.folders}
+    directories = {"": spec.context, **spec.directories}
     listings = _list_contexts(directories, spec.dockerfile_path, str(request["dockerfile"]))
     request["context"] = listings[""]
-    if spec.folders:
-        request["folders"] = {name: listings[name] for name in spec.folders}
+    if spec.directories:
+        request["folders"] = {name: listings[name] for name in spec.directories}
     agents = None
     if spec.agents:
         from orch_cli.build.ssh import SshAgentProxy

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from _socket import (  # what `socket` is made of: the module itself takes longer than a build
+from _socket import (  # `socket` itself is slow to import
     AF_UNIX,
     SOCK_STREAM,
     socket,

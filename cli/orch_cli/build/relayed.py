@@ -62,7 +62,7 @@ async def build_through_manager(stub: ControlAsyncStub, spec: Build, node: str, 
 
 async def _relay(stub: ControlAsyncStub, connection: socket.socket, node: str, action: str) -> None:
     """Copies bytes in both directions between the build session's socket and the relay."""
-    connection.setblocking(False)  # noqa: FBT003 -- the library's
+    connection.setblocking(False)  # noqa: FBT003 -- positional-only
     reader, writer = await asyncio.open_unix_connection(sock=connection)
 
     async def requests() -> AsyncIterator[SendToNodeRequest]:

@@ -14,7 +14,7 @@ from orch_model.build.file_patterns import component_regex
 _PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
 #: A variable, a quote or another escape character can hide a reference to a context.
 _INDIRECT = re.compile(r"^\s*FROM\s.*[$\"'\\]|--(?:from|mount)=\S*[$\"'\\]|`\s*$", re.IGNORECASE | re.MULTILINE)
-#: Linux follows as many in one lookup: path_resolution(7).
+#: The limit that Linux applies to one lookup; see path_resolution(7).
 _LINKS_MAX = 40
 
 

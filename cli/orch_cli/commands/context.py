@@ -7,7 +7,7 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import default_host
 from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json
@@ -15,6 +15,9 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_er
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_model.support.state_files import write_file
+
+if TYPE_CHECKING:
+    from orch_rpc.identity import Identity
 
 CONTEXTS: Final = Listing(
     columns=(
@@ -54,7 +57,7 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
     return row
 
 
-def _identity(context: Context):  # type: ignore[no-untyped-def]  # noqa: ANN202 -- importing its type costs what this avoids
+def _identity(context: Context) -> Identity:
     from orch_rpc.identity import Identity
 
     return Identity(context.certificate.encode(), context.key.encode(), context.roots.encode())

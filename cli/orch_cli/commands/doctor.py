@@ -139,10 +139,10 @@ async def _step(
 
     call = NetworkExamineCall(examination_id=identifier, step=step, nodes=nodes, data_path_port=data_path_port)
     with calling("examine the network"):
-        answers = await stub.CallNodes(
+        reply = await stub.CallNodes(
             CallNodesRequest(call=NodeCall(network_examine=call)), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000 + 5
         )
-    return {response.node_id: response.result for response in answers.answers}
+    return {response.node_id: response.result for response in reply.answers}
 
 
 NETWORK: Final = CommandHandler(_configure, _run)

@@ -96,7 +96,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     request = LogsRequest(targets=arguments.targets, stack=arguments.stack, options=options)
     out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
     # On a terminal, or with 2>&1, a line of one stream can interrupt a line of the other.
-    if _is_one_file(sys.stdout.buffer, sys.stderr.buffer):
+    if _is_same_file(sys.stdout.buffer, sys.stderr.buffer):
         err = out
     try:
         async with control(arguments.host) as stub:
@@ -112,7 +112,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def _is_one_file(first: BinaryIO, second: BinaryIO) -> bool:
+def _is_same_file(first: BinaryIO, second: BinaryIO) -> bool:
     try:
         return os.path.sameopenfile(first.fileno(), second.fileno())
     except OSError:

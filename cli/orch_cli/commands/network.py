@@ -142,7 +142,7 @@ def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
     def pool_of(option: str, text: str) -> IpamPool:
         part = _network(option, text)
         for subnet, pool in pools.items():
-            if part.version == subnet.version and subnet.supernet_of(part):  # type: ignore[arg-type]  # of one version
+            if part.version == subnet.version and subnet.supernet_of(part):  # type: ignore[arg-type]  # same IP version
                 return pool
         raise UsageError(f"invalid {option} {text}", "it is not in any subnet", "specify the subnet with --subnet")
 

@@ -229,7 +229,7 @@ async def _change(
     force: bool,
     hostname: str = "",
 ) -> None:
-    """Reads the node, changes its specification, and writes it with the version that was read."""
+    """Updates a node's spec, retrying on version conflicts."""
     from orch_cli.connection import calling
     from orch_cli.queries import CALL_TIMEOUT_S, note
     from orch_proto.control_pb2 import Spec, UpdateRequest

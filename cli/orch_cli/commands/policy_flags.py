@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def add_policy_flags(parser: argparse.ArgumentParser) -> None:
     """Adds --allow, --deny and --policy-rm."""
     for flag, text in (
-        ("--allow", "let tasks have a privilege, such as bind:/PATH, bind-ro:/PATH, macvlan or host-network"),
+        ("--allow", "grant tasks a privilege, such as bind:/PATH, bind-ro:/PATH, macvlan or host-network"),
         ("--deny", "refuse a privilege to new tasks"),
         ("--policy-rm", "remove an earlier --allow or --deny"),
     ):

@@ -61,7 +61,7 @@ async def _change(arguments: argparse.Namespace, edit: Callable[[dict[str, Quota
 
 
 def _configure_prefix(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="PREFIX", help="the start of the stack names, such as shop-")
+    parser.add_argument("prefix", metavar="PREFIX", help="stack name prefix, such as shop-")
 
 
 def _configure_set(parser: argparse.ArgumentParser) -> None:

@@ -7,7 +7,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.errors import EXIT_NOT_IN_TIME, EXIT_OK, EXIT_UNPLACEABLE, UsageError, format_error
+from orch_cli.errors import EXIT_OK, EXIT_TIMEOUT, EXIT_UNPLACEABLE, UsageError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import add_list_options, print_listing
 from orch_proto import defaults
@@ -152,7 +152,7 @@ async def _wait(
     if outcome.status != EXIT_OK:
         bad = [item for item in outcome.services if item.verdict is not ServiceConvergence.CONVERGED]
         reasons = "; ".join(f"{item.name}: {item.reason or item.verdict.value}" for item in bad)
-        late = {EXIT_NOT_IN_TIME: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
+        late = {EXIT_TIMEOUT: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
         what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not converge')}"
         note(format_error(what, reasons, "`orch service ps NAME --no-trunc` shows every task"))
     return outcome.status

@@ -53,7 +53,7 @@ async def needed_builds(stub: ControlAsyncStub, builds: Sequence[Build], *, alwa
     """Returns the builds that a deploy runs: all with ``always``, else those that are forced or that no node has."""
     if always:
         return list(builds)
-    exists = await asyncio.gather(*(is_on_a_node(stub, build.image) for build in builds))
+    exists = await asyncio.gather(*(image_exists(stub, build.image) for build in builds))
     return [build for build, present in zip(builds, exists, strict=True) if build.always or not present]
 
 
@@ -69,7 +69,7 @@ def sort_builds(builds: Sequence[Build]) -> list[Build]:
     return ordered
 
 
-async def is_on_a_node(stub: ControlAsyncStub, image: str) -> bool:
+async def image_exists(stub: ControlAsyncStub, image: str) -> bool:
     """Returns whether a ready node has the image, and is trusted for its name."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=image))
     with calling(f"look for the image {image}"):

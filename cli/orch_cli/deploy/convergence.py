@@ -65,7 +65,7 @@ class ServiceProgress:
 
     @property
     def state(self) -> str:
-        """The verdict as a word for the user."""
+        """The state as shown to the user."""
         if self.unfinished and self.verdict is ServiceConvergence.CONVERGED:
             return "still running"
         return "completed" if self.completed and self.verdict is ServiceConvergence.CONVERGED else self.verdict.value
@@ -192,12 +192,12 @@ def _not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tup
     done, exhausted = [], []
     for tasks in by_slot.values():
         last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
-        never_again = policy.condition == RestartCondition.RESTART_CONDITION_NONE
+        never_restarts = policy.condition == RestartCondition.RESTART_CONDITION_NONE
         if last.status.state == TaskState.TASK_STATE_COMPLETE:
-            if never_again or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
+            if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
                 done.append(last)
         elif last.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED) and (
-            never_again or 0 < policy.max_attempts < len(tasks)
+            never_restarts or 0 < policy.max_attempts < len(tasks)
         ):
             exhausted.append(last)
     return done, exhausted

@@ -53,10 +53,10 @@ async def deliver_image(
     action = f"deliver {reference}"
     with calling(action):
         call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
-        answers = await stub.CallNodes(CallNodesRequest(call=call), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000 + 5)
-    image_id = image_id or _id_to_deliver(list(answers.answers), node, action)
-    up_to_date = [response for response in answers.answers if response.result.image_inspect.image.id == image_id]
-    missing = [response for response in answers.answers if response.result.image_inspect.image.id != image_id]
+        reply = await stub.CallNodes(CallNodesRequest(call=call), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000 + 5)
+    image_id = image_id or _id_to_deliver(list(reply.answers), node, action)
+    up_to_date = [response for response in reply.answers if response.result.image_inspect.image.id == image_id]
+    missing = [response for response in reply.answers if response.result.image_inspect.image.id != image_id]
     slots = asyncio.Semaphore(_MAX_CONCURRENT)
     failed: list[tuple[str, str]] = []
     received: list[str] = []
@@ -96,8 +96,8 @@ def tagged_last(holders: Iterable[NodeResponse]) -> NodeResponse:
     return max(holders, key=lambda response: response.result.image_inspect.image.tagged_at_unix_ms)
 
 
-def _id_to_deliver(answers: list[NodeResponse], node: str, action: str) -> str:
-    holders = [response for response in answers if response.result.HasField("image_inspect")]
+def _id_to_deliver(responses: list[NodeResponse], node: str, action: str) -> str:
+    holders = [response for response in responses if response.result.HasField("image_inspect")]
     if node:
         holders = [response for response in holders if node in (response.node_hostname, response.node_id)]
     ids = {response.result.image_inspect.image.id for response in holders}

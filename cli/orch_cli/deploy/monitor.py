@@ -35,7 +35,7 @@ from orch_proto.types_pb2 import (
 
 @dataclass(frozen=True, slots=True)
 class _Restart:
-    """A task that ended by itself, and its replacement, which is not stable yet."""
+    """A task that exited, and its replacement, which is not stable yet."""
 
     ended: Task
     replacement: Task

@@ -90,7 +90,7 @@ async def _requests(
     call: RelayCall, chunks: Iterator[bytes], node: str, failure: list[CliError], accepted: asyncio.Future[bool]
 ) -> AsyncIterator[SendToNodeRequest]:
     yield SendToNodeRequest(start=SendToNodeStart(node=node, call=call))
-    # If a write crosses the manager's refusal, gRPC reports an internal error in place of the refusal.
+    # Wait for acceptance: if a write races with a rejection, gRPC reports an internal error instead.
     if not await accepted:
         return
     try:

@@ -15,7 +15,7 @@ from orch_cli.deploy.monitor import TaskMonitor
 from orch_cli.deploy.progress import DeployProgress
 from orch_cli.deploy.pulls import PullTracker
 from orch_cli.deploy.watch import StackState, follow, read_current
-from orch_cli.errors import EXIT_ERROR, EXIT_NOT_IN_TIME, EXIT_OK, EXIT_ROLLED_BACK, EXIT_UNPLACEABLE
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_ROLLED_BACK, EXIT_TIMEOUT, EXIT_UNPLACEABLE
 from orch_proto.types_pb2 import (
     UPDATE_STATE_COMPLETED,
     UPDATE_STATE_ROLLBACK_COMPLETED,
@@ -164,7 +164,7 @@ async def _watch(
 ) -> WaitResult:
     services: list[ServiceProgress] = []
     monitor = TaskMonitor()
-    moving_at = time.monotonic()
+    last_progress_s = time.monotonic()
     async with aclosing(follow(stub, state, filters, deadline, tick_s=TICK_S)) as changes:
         async for _ in changes:
             services = _services(state, names, started, monitor)
@@ -172,8 +172,8 @@ async def _watch(
             show(services)
             status = exit_status(services) if len(services) == len(names) else None
             if not is_stuck(services):
-                moving_at = now
-            elif now - moving_at >= SETTLE_S:
+                last_progress_s = now
+            elif now - last_progress_s >= SETTLE_S:
                 status = EXIT_UNPLACEABLE
             if status is None:
                 continue
@@ -183,4 +183,4 @@ async def _watch(
             confirmed = _services(current, names, started, monitor)
             if exit_status(confirmed) == exit_status(services) and is_stuck(confirmed) == is_stuck(services):
                 return WaitResult(status, services, now - started)
-    return WaitResult(EXIT_NOT_IN_TIME, services, time.monotonic() - started)
+    return WaitResult(EXIT_TIMEOUT, services, time.monotonic() - started)

@@ -109,7 +109,7 @@ def _unreachable_nodes(examination: Examination) -> list[Finding]:
         callers = pinged_by.get(node.node_id)
         if callers:
             why = (
-                f"its host replies to pings from {_listed(sorted(callers))}: orchd is not running or cannot reach "
+                f"its host replies to pings from {_join_names(sorted(callers))}: orchd is not running or cannot reach "
                 "a manager"
             )
             advice = "run systemctl status orchd on that node; managers listen on port 2377"
@@ -348,5 +348,5 @@ _FINDING_BY_FAILURE: Final[
 }
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     return names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"

@@ -13,13 +13,13 @@ def publishing_lines(name: str, endpoint: Endpoint) -> list[str]:
         name: the service name to show.
         endpoint: the allocated endpoint, with dynamic ports filled in.
     """
-    on_tasks_nodes = [port for port in endpoint.ports if port.mode == PUBLISH_MODE_HOST]
+    host_ports = [port for port in endpoint.ports if port.mode == PUBLISH_MODE_HOST]
     everywhere = [port for port in endpoint.ports if port.mode != PUBLISH_MODE_HOST]
     version = endpoint.spec.proxy_protocol
     proxied = [port for port in everywhere if version and port.protocol == PORT_PROTOCOL_TCP]
     preserved = "tasks see the client's address"
     modes = (
-        (on_tasks_nodes, f"on nodes with a task; {preserved}"),
+        (host_ports, f"on nodes with a task; {preserved}"),
         (proxied, f"on every node; tasks receive the client's address (PROXY protocol v{version})"),
         (
             [port for port in everywhere if port not in proxied],

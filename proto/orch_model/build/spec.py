@@ -77,6 +77,6 @@ class Build:
         return self.dockerfile or os.path.join(self.context, "Dockerfile")  # noqa: PTH118 -- pathlib is slow to import
 
     @property
-    def folders(self) -> dict[str, str]:
+    def directories(self) -> dict[str, str]:
         """The named contexts that are not images."""
         return {name: value for name, value in self.named.items() if not value.startswith(IMAGE)}

@@ -32,7 +32,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
     build = build_of(f"{{context: '{url}#v1:app', dockerfile: Other, additional_contexts: {{all: '{url}'}}}}")
     with local_inputs(build) as local:
         assert encode_request(local, progress=False)["dockerfile"] == "FROM scratch\n"
-        assert sorted(path.name for path in Path(local.folders["all"]).iterdir()) == ["Dockerfile", "app", "out"]
+        assert sorted(path.name for path in Path(local.directories["all"]).iterdir()) == ["Dockerfile", "app", "out"]
     assert not Path(local.context).exists()
     for fragment, message in {"#none": "git says", "#v1:out": "out is not in", "": "Dockerfile is not in"}.items():
         with pytest.raises(CliError) as raised, local_inputs(build_of(f"'{url}{fragment}'")):

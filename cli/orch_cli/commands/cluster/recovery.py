@@ -48,7 +48,7 @@ async def _run_join(arguments: argparse.Namespace) -> int:
     from orch_proto.daemon_pb2 import JoinClusterRequest
     from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 
-    token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- a dash
+    token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
     request = JoinClusterRequest(
         remote_address=arguments.manager,
         token=token,

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.errors import (
-    EXIT_NOT_IN_TIME,
     EXIT_OK,
     EXIT_PLAN_ERROR,
     EXIT_ROLLED_BACK,
+    EXIT_TIMEOUT,
     EXIT_UNPLACEABLE,
     CliError,
     UsageError,
@@ -61,7 +61,7 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
         "--timeout",
         default="",
         metavar="DURATION",
-        help=f"how long to wait, default {defaults.DEPLOY_TIMEOUT_MS // 60_000}m",
+        help=f"how long to wait (default: {defaults.DEPLOY_TIMEOUT_MS // 60_000}m)",
     )
     parser.add_argument(
         "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
@@ -305,7 +305,7 @@ def _print_summary(outcome: WaitResult, stack: str) -> None:
         ]
         for service in outcome.services
     ]
-    print("\n".join(table_lines(["SERVICE", "WANTED", "RUNNING", "RESTARTS", "STATE"], rows)))
+    print("\n".join(table_lines(["SERVICE", "DESIRED", "RUNNING", "RESTARTS", "STATE"], rows)))
     for service in outcome.services:
         for line in publishing_lines(service.name.removeprefix(f"{stack}_"), service.endpoint):
             print(line)
@@ -325,7 +325,7 @@ async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, time
     reasons = "; ".join(f"{service.name}: {service.reason or service.verdict.value}" for service in failing[:10])
     what = f"the stack {stack} has not converged"
     advice = f"`orch stack ps {stack} --no-trunc` shows every task"
-    if outcome.status == EXIT_NOT_IN_TIME:
+    if outcome.status == EXIT_TIMEOUT:
         what += f" within {timeout_s:g} s"
         advice = f"the deploy continues; {advice}"
     elif outcome.status == EXIT_ROLLED_BACK:

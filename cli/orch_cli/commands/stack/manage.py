@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from orch_cli.commands.stack.files import add_file_options, read_files
-from orch_cli.errors import EXIT_ERROR, EXIT_NOT_IN_TIME, EXIT_OK, CliError, format_error
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
@@ -201,7 +201,7 @@ async def _remove(stub: ControlAsyncStub, name: str, *, detach: bool) -> int:
                     f"the removal continues; `orch stack ps {name}` shows what is left",
                 )
             )
-            return EXIT_NOT_IN_TIME
+            return EXIT_TIMEOUT
     volumes = [volume.annotations.name for volume in stack.current.spec.volumes] if stack is not None else []
     if volumes:
         note(f"volumes and their data were kept: {', '.join(volumes)}")

@@ -66,7 +66,7 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
     rows, columns = terminal_size() if arguments.tty else (0, 0)
     call = ExecCall(
         command=command,
-        env=[_variable(text) for text in arguments.env] + _terminal_kind(arguments),
+        env=[_variable(text) for text in arguments.env] + _term_variable(arguments),
         user=arguments.user,
         working_dir=arguments.workdir,
         tty=arguments.tty,
@@ -90,7 +90,7 @@ def _variable(text: str) -> str:
     return text if equals else f"{name}={os.environ.get(name, '')}"
 
 
-def _terminal_kind(arguments: argparse.Namespace) -> list[str]:
+def _term_variable(arguments: argparse.Namespace) -> list[str]:
     has_term = any(text.startswith("TERM=") for text in arguments.env)
     kind = os.environ.get("TERM", "")
     return [f"TERM={kind}"] if arguments.tty and kind and not has_term else []

@@ -79,11 +79,11 @@ async def _read(stub: ControlAsyncStub) -> dict[str, TaskStats]:
     from orch_proto.node_pb2 import NodeCall, TaskStatsCall
 
     with calling("read the resource usage of tasks"):
-        answers = await stub.CallNodes(
+        reply = await stub.CallNodes(
             CallNodesRequest(call=NodeCall(task_stats=TaskStatsCall())), timeout=CALL_TIMEOUT_S
         )
     found = {}
-    for response in answers.answers:
+    for response in reply.answers:
         if response.result.HasField("error"):
             note(f"orch: cannot read statistics from node {response.node_hostname}: {response.result.error.message}")
         found.update({stats.task_id: stats for stats in response.result.task_stats.stats})
