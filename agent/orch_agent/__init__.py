@@ -1,1 +1,1 @@
-"""The node daemon: session, worker, task controllers, images, volumes, health."""
+"""The node daemon: it keeps a session with the leader and runs the tasks assigned to this node."""

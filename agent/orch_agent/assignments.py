@@ -1,4 +1,4 @@
-"""What the leader has assigned to this node, as a value that assignment sets change. Pure."""
+"""Tracks what the leader has assigned to this node by applying assignment sets in order. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _T = TypeVar("_T")
 
 
 class OutOfStep(Exception):  # noqa: N818 -- named for the condition
-    """Raised when a set does not continue from what is held; the agent then asks for a new session."""
+    """Raised when an assignment set does not follow from the current state. The agent then opens a new session."""
 
 
 @dataclass(slots=True)
 class Holdings:
-    """Everything assigned to this node, by id."""
+    """All objects assigned to this node, by ID."""
 
     tasks: dict[str, objects.Task] = field(default_factory=dict)
     secrets: dict[str, objects.Secret] = field(default_factory=dict)
@@ -31,7 +31,7 @@ class Holdings:
 
 @dataclass(slots=True)
 class Delta:
-    """Ids that an applied set touched; removals of tasks and networks apart, since they mean work."""
+    """The IDs of the objects that an assignment set changed or removed."""
 
     complete: bool = False
     subnets_changed: bool = False
@@ -46,8 +46,8 @@ class Delta:
 class Assignments:
     """Applies assignment sets in order.
 
-    The sets form a chain: each names the state it applies to and the state it results in. A COMPLETE set starts a new
-        chain and may come in parts, which are applied together with the last one.
+    The sets form a chain: each identifies the state it applies to and the state it produces. A COMPLETE set starts a
+    new chain. It may arrive in several parts, which are applied together when the last one arrives.
     """
 
     def __init__(self) -> None:
@@ -56,17 +56,19 @@ class Assignments:
         self._parts: list[dispatcher.AssignmentSet] = []
 
     def apply(self, received: dispatcher.AssignmentSet) -> Delta | None:
-        """Takes one set in and tells what it changed; None while further parts are to come.
+        """Applies a set and returns the changes, or None if more parts will follow.
 
         Raises:
-            OutOfStep: the set applies to a state that is not held.
+            OutOfStep: the set does not apply to the current state.
         """
         if (
             received.type == dispatcher.ASSIGNMENT_SET_TYPE_INCREMENTAL
             and not self._parts
             and received.applies_to != self.result
         ):
-            raise OutOfStep(f"the set applies to {received.applies_to!r}, held is {self.result!r}")
+            raise OutOfStep(
+                f"the assignment set applies to state {received.applies_to!r}, but the node has {self.result!r}"
+            )
         self._parts.append(received)
         if received.more:
             return None
@@ -89,7 +91,7 @@ class Assignments:
         return delta
 
     def reset(self) -> None:
-        """Forgets a half-received set: the session it came on has ended."""
+        """Discards a partially received set after its session has ended."""
         self._parts.clear()
 
     def _change(self, change: dispatcher.AssignmentChange, delta: Delta) -> None:
@@ -123,7 +125,7 @@ class Assignments:
                     delta.services.add(key)
                     delta.services_removed.pop(key, None)
             case None:
-                raise OutOfStep("an assignment of a kind that this version does not know; upgrade this node")
+                raise OutOfStep("received an assignment of an unknown kind; upgrade this node")
 
 
 def _put(table: dict[str, _T], key: str, value: _T, *, remove: bool) -> None:

@@ -1,4 +1,4 @@
-"""The caller of a relayed call, as those who serve it see it: frames in, outputs out."""
+"""The node's end of a relayed call: reads input frames from the client and sends output back."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ LAST_WORD_WAIT_S = 60.0
 
 
 class ClientStream:
-    """One relay stream. Outputs may be said by several tasks; frames are for one reader."""
+    """A relay stream. Several asyncio tasks may send on it, but only one may read."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._saying = asyncio.Lock()
 
     async def say(self, output: calls.RelayOutput) -> None:
-        """Tells the caller something; waits while it reads slowly."""
+        """Sends output to the client. Waits if the client reads slowly."""
         async with self._saying:
             await self._stream.write(dispatcher.RelayUp(output=output))
 
     async def finish(self, listening: asyncio.Task[None]) -> None:
-        """After the last word: waits until the caller has taken it, by whoever reads frames until now.
+        """Closes the sending side and waits for `listening`, the task that reads frames, to finish.
 
-        A read that is cancelled, or a call that is, throws away what is still on its way.
+        Cancelling the read or the call instead would discard output that is still in flight.
         """
         await self._stream.done_writing()
         await asyncio.wait({listening}, timeout=LAST_WORD_WAIT_S)
 
     async def next_input(self) -> calls.RelayInput | None:
-        """The next frame; None when the caller has gone away."""
+        """Returns the next input frame, or None if the client has disconnected."""
         message = await self._stream.read()
         if not isinstance(message, dispatcher.RelayDown) or message.input.WhichOneof("input") == "cancel":
             return None

@@ -1,11 +1,10 @@
-"""Errors of the agent.
+"""The agent's exceptions.
 
 AgentError
-├── LinkLost          a local process (runtime, network) is away; the operation may be repeated
-├── LinkRefused       a local process answered with an error of its own
-├── TaskFailure       a task cannot go on; carries the sentence and the reason that are reported
-├── RelayFailed       a relayed call cannot be served; carries the name of a gRPC status code
-└── NotInCluster      the node is in no cluster, or in one already, and was asked for the opposite
+├── LinkLost      a local process (runtime, network) is unreachable; the operation may be retried
+├── LinkRefused   a local process returned an error
+├── TaskFailure   a task cannot continue; carries the message and reason to report
+├── RelayFailed   a relayed call cannot be served; carries the name of a gRPC status code
 """
 
 from __future__ import annotations
@@ -14,15 +13,15 @@ from orch_proto import types_pb2 as types
 
 
 class AgentError(Exception):
-    """Base of all errors of the agent."""
+    """The base class of the agent's exceptions."""
 
 
 class LinkLost(AgentError):
-    """Raised by a link to a local process when the connection breaks; every operation may be repeated."""
+    """Raised when the connection to a local process breaks. Every operation is safe to retry."""
 
 
 class LinkRefused(AgentError):
-    """Raised when a local process answers with an error; ``kind`` is the process's own word for it."""
+    """Raised when a local process returns an error. ``kind`` is the process's error code."""
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(message)
@@ -30,7 +29,7 @@ class LinkRefused(AgentError):
 
 
 class TaskFailure(AgentError):
-    """Raised inside a task's controller when the task cannot go on; the message reaches `orch ps` as it is."""
+    """Raised inside a task's controller when the task cannot continue. `orch ps` shows the message verbatim."""
 
     def __init__(self, message: str, reason: types.FailureReason.ValueType, exit_code: int | None = None) -> None:
         super().__init__(message)
@@ -39,7 +38,7 @@ class TaskFailure(AgentError):
 
 
 class RelayFailed(AgentError):
-    """Raised by whoever serves a relayed call; ``code`` is the name of a gRPC status code."""
+    """Raised when a relayed call fails. ``code`` is the name of a gRPC status code."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)

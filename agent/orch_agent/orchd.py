@@ -1,7 +1,7 @@
-"""``orchd``, the node daemon: identity, agent, manager process, and the API of the host's own command line.
+"""``orchd``, the node daemon. It manages the node's identity, the agent, the manager process and the local API.
 
-SIGTERM ends the daemon and the manager; containers, their keeper, the supervisor and the network process live on and
-are found again by the next daemon. If the host is shutting down, or on SIGPWR, the daemon first stops all tasks.
+SIGTERM stops the daemon and the manager. Containers, the keeper, the supervisor and the network process keep running,
+and the next daemon adopts them. If the host is shutting down, or on SIGPWR, the daemon first stops all tasks.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ from orch_rpc.identity import IdentityStore
 
 log = logs.get("orchd")
 SOCKET_GROUP = "orch"
-GARBAGE_THRESHOLD = 20_000  # objects; messages come and go by the thousand, and hardly any is part of a cycle
+GARBAGE_THRESHOLD = 20_000  # Allocations. Messages are numerous and short-lived, and rarely form cycles.
 TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
 LOCK_WAIT_S = 5.0
 LOCK_POLL_S = 0.02
 
 
 class Orchd:
-    """The daemon of one node: what it is in, or is not in yet."""
+    """The node daemon, which may or may not be a member of a cluster."""
 
     def __init__(self, options: DaemonOptions) -> None:
         self.hostname = options.hostname
@@ -77,7 +77,7 @@ class Orchd:
         )
         self._bootstrap = options.state_dir / "bootstrap.pb"
         self._member: ClusterNode | None = None
-        #: Why the stored membership or certificate is unusable. The daemon then only answers on its socket.
+        #: Why the stored membership or certificate is unusable. If set, the daemon only serves its local API.
         self.damage: FailedPrecondition | None = None
         self._group: asyncio.TaskGroup
         self._stopping = asyncio.Event()
@@ -87,16 +87,16 @@ class Orchd:
 
     @property
     def state_dir(self) -> Path:
-        """What outlives a reboot."""
+        """The directory for persistent state."""
         return self._options.state_dir
 
     @property
     def member(self) -> ClusterNode | None:
-        """The node in its cluster; None while it is in none."""
+        """The running cluster node, or None if this node is not in a cluster."""
         return self._member
 
     async def run(self) -> None:
-        """Serves until told to stop."""
+        """Runs until a signal or the API stops the daemon."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
@@ -110,7 +110,7 @@ class Orchd:
             async with asyncio.TaskGroup() as self._group:
                 membership = self._load_membership()
                 if membership is not None:
-                    # A daemon that died while a cluster was being made goes on with that.
+                    # Resume the bootstrap if the previous daemon died while creating the cluster.
                     await self._enter(
                         membership, ManagerStartup(bootstrap=self._bootstrap if self._bootstrap.exists() else None)
                     )
@@ -123,29 +123,29 @@ class Orchd:
             await servers.stop(server, grace_s=1.0)
             log.info("orchd.stopped")
 
-    # ---- making, joining and leaving a cluster -------------------------------------------------------
+    # ---- creating, joining and leaving a cluster -----------------------------------------------------
 
     async def init_cluster(self, request: daemon.InitClusterRequest) -> daemon.InitClusterResponse:
-        """Makes a cluster of one manager, this node.
+        """Creates a cluster with this node as its only manager.
 
         Raises:
-            FailedPrecondition: the node is in a cluster.
-            InvalidArgument: an address cannot be used.
-            Unavailable: the manager did not come up in time.
+            FailedPrecondition: the node is already in a cluster.
+            InvalidArgument: an address is not usable.
+            Unavailable: the manager did not start in time.
         """
         async with self._membership_change:
-            self._refuse_member("cannot make a cluster")
+            self._refuse_member("cannot create a cluster")
             addresses = self._addresses(request)
             if self._options.slirp_socket is None:
                 refuse_port(request.spec.network.data_path_port)
             membership = addresses.membership(new_id(), new_id())
             founding = await asyncio.to_thread(found_trust, membership)
             changes = founding_objects(membership, self.hostname, request, founding)
-            write_file(self._bootstrap, changes.SerializeToString())  # the root's key is in it
+            write_file(self._bootstrap, changes.SerializeToString())  # Contains the root CA's private key.
             self._identities.save(founding.identity)
             self._state.save(membership)
             member = await self._enter(membership, ManagerStartup(bootstrap=self._bootstrap))
-            await member.until_connected("the cluster was made, but its manager did not come up")
+            await member.until_connected("the cluster was created, but its manager did not start")
             remove_file(self._bootstrap)
             return daemon.InitClusterResponse(
                 node_id=membership.node_id,
@@ -154,22 +154,22 @@ class Orchd:
             )
 
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
-        """Joins the cluster that a token is for, in the role that it is for.
+        """Joins a cluster in the role that the token grants.
 
-        A node that rejoins its own cluster (see `ClusterNode.may_rejoin`) keeps its id, its tasks and its volumes.
+        A node that rejoins its own cluster (see `ClusterNode.may_rejoin`) keeps its ID, tasks and volumes.
 
         Raises:
             FailedPrecondition: the node is in another cluster.
-            InvalidArgument: an address or the token cannot be used.
-            Unauthenticated, PermissionDenied: the cluster does not take the token.
-            Unavailable: no manager answered.
+            InvalidArgument: an address or the token is not valid.
+            Unauthenticated, PermissionDenied: the cluster rejects the token.
+            Unavailable: no manager responded.
         """
         async with self._membership_change:
             if self._options.slirp_socket is not None:
                 raise FailedPrecondition(
                     "cannot join a cluster",
-                    "this orchd runs without root: other nodes cannot reach its network, so it is a cluster by itself",
-                    "run orchd as root to join, or make a cluster of this node alone with orch cluster init",
+                    "this orchd runs without root, so other nodes cannot reach its network",
+                    "run orchd as root to join, or create a single-node cluster with orch cluster init",
                 )
             remote = parse_address(request.remote_address, "the address of the cluster's manager")
             previous = self._member
@@ -196,15 +196,15 @@ class Orchd:
             self._identities.save(identity)
             self._state.save(membership)
             member = await self._enter(membership, ManagerStartup(join=str(remote)))
-            await member.until_connected("the node has joined, but the cluster's leader does not hear it")
+            await member.until_connected("the node has joined, but cannot connect to the cluster's leader")
             role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
             return daemon.JoinClusterResponse(node_id=identity.name, role=role)
 
     async def leave_cluster(self, *, force: bool) -> list[str]:
-        """Stops this node's tasks and forgets the cluster.
+        """Stops this node's tasks and deletes its membership. Returns notes for the user.
 
         Raises:
-            FailedPrecondition: the node is in no cluster, or is a manager that the others need.
+            FailedPrecondition: the node is not in a cluster, or is a manager that the cluster depends on.
         """
         async with self._membership_change:
             if self.damage is not None and force:
@@ -217,7 +217,7 @@ class Orchd:
                 try:
                     notes += await step_down(self._places.manager_socket, member.membership, force=force)
                 except Unavailable:
-                    # Its manager does not answer: perhaps as the node was demoted this moment.
+                    # The manager may be unavailable because the node has just been demoted.
                     if not await member.ceases_to_be_manager():
                         raise
             notes += await member.take_down()
@@ -226,56 +226,56 @@ class Orchd:
             return notes
 
     async def unlock_cluster(self, key: str) -> None:
-        """Gives a locked manager its key.
+        """Unlocks this node's manager.
 
         Raises:
             FailedPrecondition: the manager is not locked.
-            InvalidArgument: the key does not open it.
+            InvalidArgument: the key is wrong.
         """
         member = self._in_cluster("cannot unlock")
         manager = member.manager
         if manager is None or not manager.locked:
             raise FailedPrecondition(
-                "cannot unlock", "the manager of this node is not locked", "see its state: orch node info"
+                "cannot unlock", "this node's manager is not locked", "check its state with orch node info"
             )
         await manager.unlock(key)
         try:
             await member.until_manager_serves("cannot unlock")
         except Unavailable as error:
             if manager.locked:
-                why = "the key does not open this manager's state"
+                why = "the key does not unlock this manager's state"
                 advice = "if the other managers have a quorum, `orch cluster lock --show` prints the key there"
                 raise InvalidArgument("cannot unlock", why, advice) from error
             raise
 
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
-        """Has this node's manager go on alone, after most managers were lost for good.
+        """Makes this node the only manager after a permanent loss of quorum.
 
         Raises:
-            FailedPrecondition: this node is no manager.
+            FailedPrecondition: this node is not a manager.
         """
         async with self._membership_change:
             member = self._in_cluster("cannot recover the cluster")
             if member.manager is None:
                 raise FailedPrecondition(
-                    "cannot recover the cluster", "this node is no manager", "run it on a manager that is left"
+                    "cannot recover the cluster", "this node is not a manager", "run the command on a surviving manager"
                 )
             own = member.membership
             member.managers_changed((own.advertise_address,))
             await member.manager.go_on_alone()
-            await member.until_manager_serves("the manager does not go on alone yet")
+            await member.until_manager_serves("recovery has not completed yet")
             return daemon.RecoverClusterResponse(node_id=own.node_id, cluster_id=own.cluster_id)
 
     async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
-        """Makes a cluster of one manager, this node, from a backup.
+        """Restores a cluster from a backup, with this node as its only manager.
 
         Args:
             request: the addresses, as for a new cluster.
-            backup: a whole backup; it is taken over.
+            backup: the complete backup file.
 
         Raises:
-            FailedPrecondition: the node is in a cluster.
-            InvalidArgument: it is no backup.
+            FailedPrecondition: the node is already in a cluster.
+            InvalidArgument: the file is not a valid backup.
         """
         async with self._membership_change:
             self._refuse_member("cannot restore a cluster")
@@ -283,11 +283,11 @@ class Orchd:
             membership = await restore_state(backup, self._options.state_dir, addresses)
             self._state.save(membership)
             member = await self._enter(membership, ManagerStartup())
-            await member.until_connected("the backup was read, but the manager did not come up")
+            await member.until_connected("the backup was restored, but the manager did not start")
             return membership
 
     def shut_down(self, *, remove_everything: bool) -> None:
-        """Asks the daemon to end."""
+        """Asks the daemon to exit."""
         self.remove_everything = remove_everything
         self._stopping.set()
 
@@ -326,7 +326,7 @@ class Orchd:
         remove_file(self._bootstrap)
 
     def _join_command(self, token: str, membership: NodeMembership) -> str:
-        """What brings another node into the cluster; empty where nothing can."""
+        """Returns the command that joins another node, or an empty string in rootless mode."""
         if self._options.slirp_socket is not None:
             return ""
         return f"orch cluster join --token {token} {membership.advertise_address}"
@@ -373,8 +373,8 @@ class Orchd:
         if self._member is None:
             raise FailedPrecondition(
                 what,
-                "this node is in no cluster",
-                "make one with orch cluster init, or join one with orch cluster join",
+                "this node is not in a cluster",
+                "create one with orch cluster init, or join one with orch cluster join",
             )
         return self._member
 
@@ -384,7 +384,7 @@ class Orchd:
         if self._member is not None:
             raise FailedPrecondition(
                 what,
-                f"this node is in cluster {self._member.membership.cluster_id} already",
+                f"this node is already in cluster {self._member.membership.cluster_id}",
                 "check it with orch node info, or leave first, which stops its tasks: orch cluster leave"
                 + (" (with --force if the other managers are gone)" if self._member.is_manager else ""),
             )
@@ -401,16 +401,16 @@ class Orchd:
 
 
 def keep_in_memory(run_dir: Path) -> None:
-    """Makes the run directory a tmpfs unless it is one: secrets stand below it, and it must not outlive a reboot."""
+    """Mounts a tmpfs on the run directory if necessary. It holds secrets and must not survive a reboot."""
     if filesystem_magic(str(run_dir)) != TMPFS_MAGIC:
         mount("tmpfs", str(run_dir), "tmpfs", MS_NOSUID | MS_NODEV, "mode=0711")
         log.info("run_dir.mounted", path=run_dir, why="it was not on a tmpfs")
 
 
 def _locked(path: Path) -> bool:
-    """Takes the lock of a state folder for the life of this process; False when another one keeps it.
+    """Locks the state directory for the lifetime of this process. Returns False if another process holds the lock.
 
-    A process that was killed a moment ago has it until its last thread has left the kernel, which a disk may delay.
+    A recently killed process keeps the lock until its last thread leaves the kernel, which slow disk I/O can delay.
     """
     lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     deadline = time.monotonic() + LOCK_WAIT_S
@@ -426,24 +426,24 @@ def _locked(path: Path) -> bool:
 
 
 def main() -> None:
-    """The entry point."""
+    """Runs the daemon."""
     try:
         options = read_options(sys.argv[1:])
     except RootlessError as error:
         sys.exit(f"orchd: {error}")
     logs.configure(level=options.log_level)
     if os.geteuid() != 0:
-        # A process of its own kind: it has to be small and single-threaded, and to outlive nothing.
+        # The rootless parent must be small and single-threaded, so it replaces this process.
         command = outside.command(options.state_dir, options.run_dir, sys.argv[1:])
         os.execv(command[0], command)  # noqa: S606 -- ourselves
     systemd_notify.take_environment()
     for folder in (options.state_dir, options.run_dir):
         folder.mkdir(mode=0o711 if folder == options.run_dir else 0o700, parents=True, exist_ok=True)
     if options.slirp_socket is None:
-        keep_in_memory(options.run_dir)  # without root it is seen to before this, folder by folder
+        keep_in_memory(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
     if not _locked(options.state_dir / "orchd.lock"):
-        sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or name another --state-dir")
-    # What is imported lives as long as the process: collections need not walk it again and again.
+        sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or use a different --state-dir")
+    # Imported objects live as long as the process, so the garbage collector need not scan them.
     gc.freeze()
     gc.set_threshold(GARBAGE_THRESHOLD)
     with contextlib.suppress(KeyboardInterrupt):

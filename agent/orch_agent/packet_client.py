@@ -1,9 +1,13 @@
-"""The agent's end of a local packet socket: the same client for the runtime supervisor and the network process.
+"""The agent's client for the runtime supervisor and the network process.
 
-Both processes listen on a unix ``SOCK_SEQPACKET`` socket and speak JSON, one message per packet: ``{"seq": n, "op":
-...}`` is answered by ``{"seq": n, "ok": {...}}`` or ``{"seq": n, "error": {"kind", "message"}}``; ``{"event": ...}``
-comes unasked. Both may be killed and restarted at any time, so a lost connection fails what is in flight with
-:class:`LinkLost` and is made again; whoever needs to look anew after that registers ``on_connected``.
+Both listen on a Unix ``SOCK_SEQPACKET`` socket and exchange one JSON message per packet:
+
+- request: ``{"seq": n, "op": ...}``
+- response: ``{"seq": n, "ok": {...}}`` or ``{"seq": n, "error": {"kind", "message"}}``
+- unsolicited event: ``{"event": ...}``
+
+Either process may be restarted at any time. The client then fails the requests in flight with :class:`LinkLost` and
+reconnects. Use ``on_connected`` to resynchronise state.
 """
 
 from __future__ import annotations
@@ -32,14 +36,14 @@ log = logs.get("packets")
 
 
 class PacketLink:
-    """A connection that heals itself to one local process.
+    """A connection to a local process that reconnects automatically.
 
     Args:
-        name: what the process is called in logs and errors ("runtime", "network").
-        path: its socket.
-        on_event: called for each unasked message, on the event loop; must not block.
-        on_connected: awaited after each (re)connection, before calls of others are let through on it.
-        max_request_bytes: the largest packet that the process reads.
+        name: the process's name in logs and errors ("runtime", "network").
+        path: the process's socket.
+        on_event: called on the event loop for each event. It must not block.
+        on_connected: awaited after each connection, before other calls may proceed.
+        max_request_bytes: the largest packet that the process accepts.
     """
 
     def __init__(
@@ -54,9 +58,9 @@ class PacketLink:
         self._max_request_bytes = max_request_bytes
         self.name = name
         self.path = path
-        #: Counts the answers received.
+        #: The number of responses received.
         self.answers = 0
-        #: Counts the connections that ended.
+        #: The number of connections lost.
         self.losses = 0
         self._on_event = on_event
         self._on_connected = on_connected
@@ -69,7 +73,7 @@ class PacketLink:
 
     @property
     def connected(self) -> bool:
-        """Whether calls go through now."""
+        """Whether the link is ready for calls."""
         return self._ready.is_set()
 
     async def run(self) -> None:
@@ -110,18 +114,18 @@ class PacketLink:
         timeout_s: float = 30.0,
         repeat: bool = False,
     ) -> JsonObject:
-        """Asks the process to do ``operation`` and returns its answer.
+        """Sends a request and returns the response.
 
         Args:
             operation: the name of the operation.
             fields: the request's fields.
-            timeout_s: longest wait, for the connection and the answer together.
-            repeat: ask again when the connection breaks, as long as there is time.
+            timeout_s: the total time allowed for connecting and receiving the response.
+            repeat: whether to retry until the timeout if the connection breaks.
 
         Raises:
-            LinkLost: the connection broke or did not come up in time; whether the operation was done is unknown, and
-                every operation may be repeated.
-            LinkRefused: the process answered with an error, or the request is too large.
+            LinkLost: the connection broke or the call timed out. The operation may or may not have run, and is safe to
+                retry.
+            LinkRefused: the process returned an error, or the request is too large.
         """
         deadline = asyncio.timeout(timeout_s)
         try:
@@ -134,19 +138,21 @@ class PacketLink:
                     except LinkLost:
                         if not repeat:
                             raise
-                    # Until the loss has been noticed everywhere, the link still looks ready.
+                    # The link still appears ready until `run` has noticed the loss.
                     await asyncio.sleep(RECONNECT_FIRST_S)
         except TimeoutError as error:
             if not deadline.expired():
                 raise
-            raise LinkLost(f"the {self.name} process did not answer {operation!r} in {timeout_s:g} s") from error
+            raise LinkLost(
+                f"the {self.name} process did not respond to {operation!r} within {timeout_s:g} s"
+            ) from error
 
     async def call_now(self, operation: str, fields: Mapping[str, object] | None = None) -> JsonObject:
-        """Like :meth:`call`, on the connection as it is and without a limit of time: for use by ``on_connected``."""
+        """Sends a request on the current connection, without a timeout. Unlike `call`, it works in ``on_connected``."""
         if self._socket is None:
             raise LinkLost(f"the {self.name} process is not connected")
         if len(self._in_flight) >= MAX_IN_FLIGHT:
-            raise LinkLost(f"{MAX_IN_FLIGHT} requests to the {self.name} process wait for an answer already")
+            raise LinkLost(f"{MAX_IN_FLIGHT} requests to the {self.name} process are already pending")
         self._sequence += 1
         sequence = self._sequence
         future: asyncio.Future[JsonObject] = asyncio.get_running_loop().create_future()
@@ -184,7 +190,7 @@ class PacketLink:
         self._unsent.clear()
         for future in self._in_flight.values():
             if not future.done():
-                future.set_exception(LinkLost(f"{why} while the {self.name} process was asked"))
+                future.set_exception(LinkLost(f"{why} during a request to the {self.name} process"))
 
     def _send(self, packet: bytes) -> None:
         assert self._socket is not None
@@ -199,7 +205,7 @@ class PacketLink:
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)
 
     def _write(self) -> bool:
-        """Sends what waits; False when the other side takes no more for now."""
+        """Sends the queued packets. Returns False if the socket would block."""
         assert self._socket is not None
         while self._unsent:
             try:
@@ -208,7 +214,7 @@ class PacketLink:
                 return False
             except OSError as error:
                 self._lost.set()
-                raise LinkLost(f"the {self.name} process could not be asked: {error}") from error
+                raise LinkLost(f"cannot send a request to the {self.name} process: {error}") from error
             self._unsent.popleft()
         return True
 
@@ -218,7 +224,7 @@ class PacketLink:
         try:
             done = self._write()
         except LinkLost:
-            done = True  # whoever waits for an answer is told when the connection is put away
+            done = True  # `_disconnect` fails the pending requests.
         if done:
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
 
@@ -235,7 +241,7 @@ class PacketLink:
                 asyncio.get_running_loop().remove_reader(self._socket.fileno())
                 for future in self._in_flight.values():
                     if not future.done():
-                        future.set_exception(LinkLost(f"the {self.name} process went away"))
+                        future.set_exception(LinkLost(f"the {self.name} process closed the connection"))
                 return
             self._dispatch(json.loads(packet))
 
@@ -247,7 +253,7 @@ class PacketLink:
         self.answers += 1
         future = self._in_flight.get(message.get("seq", 0))
         if future is None or future.done():
-            return  # the asker has given up
+            return  # The caller has stopped waiting.
         if "error" in message:
             error = message["error"]
             future.set_exception(LinkRefused(str(error.get("kind", "error")), str(error.get("message", "no message"))))

@@ -1,4 +1,4 @@
-"""The runtime as the agent uses it: typed calls over the link to the supervisor."""
+"""A typed client for the container runtime's supervisor."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STATS_WAIT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class ContainerExit:
-    """How a container ended; the code is None when nobody can tell."""
+    """A container's exit status. The code is None if it is unknown."""
 
     code: int | None
     oom_killed: bool
@@ -28,24 +28,24 @@ class ContainerExit:
 
 @dataclass(frozen=True, slots=True)
 class ContainerView:
-    """A container as the runtime has it."""
+    """A container's state as reported by the runtime."""
 
     id: str
     pid: int
     started_at_unix_ms: int
-    #: None while it runs.
+    #: None while the container is running.
     exit: ContainerExit | None
-    #: Its start is under way; should it fail, the runtime forgets it and tells only who asked for it.
+    #: Whether the container is still starting. If that fails, the runtime drops it and notifies only the requester.
     being_made: bool = False
-    #: It is frozen.
+    #: Whether the container is frozen.
     paused: bool = False
-    #: What was asked for and this host cannot do.
+    #: Requested settings that this host cannot apply.
     warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerRequest:
-    """A container to be run, before it is compiled to a plan."""
+    """The configuration of a container before it is compiled into a plan."""
 
     config: Mapping[str, Any]
     rootfs: OverlayRootfs
@@ -58,17 +58,21 @@ class ContainerRequest:
 
 
 class Runtime:
-    """Calls of the supervisor.
+    """The supervisor's operations.
 
-    Each raises LinkLost when the supervisor is away (the call may be repeated), and LinkRefused with the supervisor's
-    own sentence.
+    Each method raises LinkLost if the supervisor is unreachable, in which case it is safe to retry, and LinkRefused if
+    the supervisor returns an error.
     """
 
     def __init__(self, link: PacketLink) -> None:
         self.link = link
 
     async def run(self, container_id: str, request: ContainerRequest) -> ContainerView:
-        """Creates and starts a container; repeating it for the same id is harmless."""
+        """Creates and starts a container. Idempotent for a given ID.
+
+        Raises:
+            InvalidConfig: the configuration is not valid.
+        """
         try:
             plan = compile_config(
                 request.config,
@@ -86,19 +90,19 @@ class Runtime:
         return view_of(protocol.parse_state(await self.link.call(protocol.OP_RUN, {"plan": plan}, repeat=True)))
 
     async def kill(self, container_id: str, number: int) -> None:
-        """Sends a signal to the container's first process."""
+        """Sends a signal to the container's main process."""
         await self.link.call(protocol.OP_KILL, {"id": container_id, "signal": number}, repeat=True)
 
     async def resume(self, container_id: str) -> None:
-        """Thaws a frozen container; one that runs is left as it is."""
+        """Resumes a paused container. Does nothing if it is running."""
         await self.link.call(protocol.OP_RESUME, {"id": container_id}, repeat=True)
 
     async def update(self, container_id: str, limits: LimitsPlan) -> None:
-        """Changes the limits of a running container: all of them or none."""
+        """Changes the limits of a running container atomically."""
         await self.link.call(protocol.OP_UPDATE, {"id": container_id, "limits": limits}, repeat=True)
 
     async def delete(self, container_id: str) -> None:
-        """Removes a container, killing it first if it runs; one that is not there is fine."""
+        """Removes a container, killing it first if necessary. Does nothing if it does not exist."""
         try:
             await self.link.call(protocol.OP_DELETE, {"id": container_id, "force": True}, repeat=True)
         except LinkRefused as error:
@@ -106,7 +110,7 @@ class Runtime:
                 raise
 
     async def delete_now(self, container_id: str) -> None:
-        """Like :meth:`delete`, on the connection as it is."""
+        """Removes a container without waiting for the link to become ready."""
         await self.link.call_now(protocol.OP_DELETE, {"id": container_id, "force": True})
 
     async def execute(
@@ -121,9 +125,9 @@ class Runtime:
         user: str = "",
         reap: bool = False,
     ) -> protocol.ExecResult:
-        """Runs a program inside a container and waits for its end; what is empty is as for the container's own.
+        """Runs a command in a container and waits for it to exit. Empty options default to the container's settings.
 
-        With ``reap``, every process that the program starts is killed and reaped when the program ends.
+        With ``reap``, every process that the command starts is killed and reaped when the command exits.
         """
         fields = {
             "id": container_id,
@@ -139,28 +143,28 @@ class Runtime:
         return protocol.parse_exec(answer)
 
     async def containers(self) -> dict[str, ContainerView]:
-        """All containers, by id; asked on the connection as it is."""
+        """Returns all containers by ID, without waiting for the link to become ready."""
         answer = await self.link.call_now(protocol.OP_LIST, {"brief": True})
         views = (view_of(protocol.parse_state(entry)) for entry in answer["containers"])
         return {view.id: view for view in views}
 
     async def subscribe(self) -> None:
-        """Asks for events on the connection as it is."""
+        """Subscribes to events on the current connection."""
         await self.link.call_now(protocol.OP_SUBSCRIBE)
 
     async def stats(self) -> list[protocol.ContainerStats]:
-        """Counters of all running containers."""
+        """Returns the counters of all running containers."""
         answer = await self.link.call(protocol.OP_STATS, {"ids": None}, timeout_s=STATS_WAIT_S)
         return [protocol.parse_stats(entry) for entry in answer["stats"]]
 
 
 def exit_of(event: protocol.ExitEvent) -> ContainerExit:
-    """The end of a container as an event tells it."""
+    """Returns the exit status in an exit event."""
     return ContainerExit(event.code, event.oom_killed, event.finished_at_unix_ms)
 
 
 def view_of(state: protocol.ContainerState) -> ContainerView:
-    """A container as the agent sees it."""
+    """Converts the supervisor's container state into the agent's representation."""
     ended = None
     if state.status == protocol.STATUS_EXITED:
         code = state.exit_code if state.exit_known else None

@@ -1,4 +1,4 @@
-"""What makes a container's configuration that of a privileged one: all capabilities, devices, calls and paths."""
+"""Turns an OCI configuration into a privileged one, with all capabilities, devices, system calls and paths."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from orch_agent.host.systemd_scope import SCOPE_VARIABLE
 from orch_runtime.capabilities import NUMBERS
 
 MAX_DEVICES = 1024
-#: Folders of /dev that every container has of its own, and nodes that it gets anyway.
+#: Entries in /dev that are private to each container, and the standard devices that every container gets.
 _OWN = frozenset({"pts", "shm", "mqueue", "fd", "stdin", "stdout", "stderr", "core", "console", "ptmx"})
 _STANDARD = frozenset({"null", "zero", "full", "random", "urandom", "tty"})
 
 
 def own_capabilities() -> frozenset[str]:
-    """What this node can give at most: a daemon in a container of somebody else's lacks some capabilities itself."""
+    """Returns the capabilities that this node can grant. A daemon inside another container lacks some."""
     # With a scope, containers descend from systemd and not from the sandboxed daemon.
     ancestor = "1" if os.environ.get(SCOPE_VARIABLE) else "self"
     for line in Path(f"/proc/{ancestor}/status").read_text(encoding="ascii").splitlines():
@@ -29,7 +29,7 @@ def own_capabilities() -> frozenset[str]:
 
 
 def unconfine(config: dict[str, Any], *, keep_seccomp: bool = False) -> None:
-    """Takes the walls out of a configuration whose capability sets name all that it shall have."""
+    """Removes the confinement from a configuration whose capability sets are already filled in."""
     linux = config["linux"]
     if not keep_seccomp:
         linux.pop("seccomp", None)
@@ -47,7 +47,7 @@ def unconfine(config: dict[str, Any], *, keep_seccomp: bool = False) -> None:
 
 
 def device_at(path: Path, target: str) -> dict[str, Any] | None:
-    """A device of the node as a configuration names it, at `target` in the container; None if it is none."""
+    """Returns the OCI entry that maps a host device to `target`, or None if the path is not a device."""
     try:
         status = path.stat()
     except OSError:
@@ -66,7 +66,7 @@ def device_at(path: Path, target: str) -> dict[str, Any] | None:
 
 
 def _host_devices(folder: Path = Path("/dev")) -> list[dict[str, Any]]:
-    """Every device of the node but those that a container has anyway."""
+    """Returns all of the node's devices except those that every container has."""
     found: list[Mapping[str, Any]] = []
     folders = [folder]
     while folders:

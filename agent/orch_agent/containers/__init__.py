@@ -1,1 +1,1 @@
-"""What people do to one running container from afar: commands, copies, its processes, pause, attach."""
+"""Remote operations on a running container: exec, cp, top, pause and attach."""

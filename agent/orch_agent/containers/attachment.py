@@ -1,7 +1,7 @@
-"""Somebody at a task's own streams (`orch attach`): output as it comes, and its input where it is kept open.
+"""Connects a client to a task's output and, if it was kept open, to its input (`orch attach`).
 
-The supervisor passes the output on by pipes that outlive it, and hands over the other end of the input, so that an
-attachment goes on while the supervisor is restarted.
+The supervisor forwards output through pipes that outlive it and hands over the writing end of the input, so an
+attachment survives a supervisor restart.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ END_WAIT_S = 15.0
 
 
 class Attachment(CallerStreams):
-    """One caller at one task.
+    """A client that is attached to a task.
 
     Args:
-        call: what the caller wants.
-        caller: who asked.
-        controller: the task.
-        runtime_socket: the supervisor's.
+        call: the client's request.
+        caller: the stream to the client.
+        controller: the task's controller.
+        runtime_socket: the supervisor's socket.
     """
 
     def __init__(
@@ -46,10 +46,10 @@ class Attachment(CallerStreams):
         self._runtime_socket = runtime_socket
 
     async def run(self) -> None:
-        """Stays until the task ends or the caller leaves.
+        """Forwards the streams until the task exits or the client disconnects.
 
         Raises:
-            LinkLost, LinkRefused: the caller cannot be attached.
+            LinkLost, LinkRefused: the client cannot be attached.
         """
         await self._begin()
         self.start_pumps()
@@ -70,7 +70,7 @@ class Attachment(CallerStreams):
             self.close()
 
     async def signal(self, number: int) -> None:
-        """Sends a signal to the task's program."""
+        """Sends a signal to the task's main process."""
         task_id = self._controller.task.id
         try:
             async with Conversation(self._runtime_socket) as conversation:
@@ -79,7 +79,7 @@ class Attachment(CallerStreams):
             log.info("attach.signal_unsent", task=task_id, why=str(error))
 
     def end_input(self) -> None:
-        """The caller has nothing more to send, which is its own end and not the task's: others may go on."""
+        """Leaves the task's input open, because other clients may still use it."""
 
     async def _begin(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -111,14 +111,14 @@ class Attachment(CallerStreams):
         elif held >= 0 and not kind["terminal"]:
             os.close(held)
         if self.terminal >= 0 and self._call.rows:
-            # A program draws anew when the size changes: who comes second sees what is there.
+            # A size change makes the program redraw, so a client that attaches later sees the whole screen.
             self.resize(self._call.rows + 1, self._call.columns)
             self.resize(self._call.rows, self._call.columns)
         kinds = calls.AttachedStreams(terminal=self.terminal >= 0, stdin=self.stdin >= 0)
         await self._caller.say(calls.RelayOutput(attached=kinds))
 
     async def _tell_end(self) -> None:
-        """The streams have ended, and so has the task, or the runtime that held them."""
+        """Reports why the streams closed: either the task exited or the runtime was restarted."""
         try:
             async with asyncio.timeout(END_WAIT_S):
                 await self._controller.output_over.wait()
@@ -131,7 +131,7 @@ class Attachment(CallerStreams):
 
 
 def _widen(pipe: int) -> None:
-    """Room for a caller who is slow for a moment; beyond the kernel's limit the pipe stays as it is."""
+    """Enlarges a pipe to absorb short client stalls. The size is unchanged if the kernel's limit is lower."""
     try:
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except PermissionError:

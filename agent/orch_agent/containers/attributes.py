@@ -1,7 +1,7 @@
-"""Extended attributes of files that are copied: as headers of a tar, in the form that GNU tar and docker have.
+"""Converts extended attributes to and from tar headers, in the format that GNU tar and Docker use.
 
-Kept are a program's own (`user.`), access lists, and the capabilities of programs; never what steers overlayfs. A file
-system that has no room for one is no reason to leave the file out.
+User attributes (`user.`), ACLs and file capabilities are copied. Attributes that control overlayfs never are. A file is
+still copied if the destination cannot store its attributes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _CAPABILITY_V2_BYTES = 20
 
 
 def _translate(name: str, value: bytes, convert: Callable[[int], int]) -> bytes:
-    """Converts the user and group ids inside an access list or a file capability."""
+    """Converts the user and group IDs inside an ACL or a file capability."""
     if name.startswith("system.posix_acl_") and len(value) % 8 == 4:
         return value[:4] + b"".join(
             struct.pack("<HHI", tag, access, convert(owner) if tag in _ACL_TAGS_WITH_ID else owner)
@@ -39,27 +39,27 @@ def _translate(name: str, value: bytes, convert: Callable[[int], int]) -> bytes:
 
 
 def is_copied(name: str) -> bool:
-    """Whether an attribute goes with its file."""
+    """Returns whether an attribute is copied with its file."""
     return name.startswith(_KEPT) and not name.startswith(_NEVER)
 
 
 def headers_of(descriptor: int, shift: IdShift) -> dict[str, str]:
-    """The tar headers for the attributes of an open file or folder; O_PATH is enough."""
+    """Returns the tar headers for the attributes of an open file or directory. An O_PATH descriptor is sufficient."""
     path = f"/proc/self/fd/{descriptor}"
     headers = {}
     with suppress(OSError):
         for name in filter(is_copied, os.listxattr(path)):
-            # A tar's headers are text; bytes that are none come back as they were.
+            # Tar headers are text. With surrogateescape, arbitrary bytes survive the round trip.
             value = _translate(name, os.getxattr(path, name), shift.to_container)
             headers[_HEADER + name] = value.decode(errors="surrogateescape")
     return headers
 
 
 def set_from(headers: Mapping[str, str], descriptor: int, shift: IdShift) -> None:
-    """Give an open file or folder the attributes that came with it.
+    """Applies the attributes in tar headers to an open file or directory.
 
     Raises:
-        OSError: the disk failed.
+        OSError: an I/O error occurred.
     """
     for header, value in headers.items():
         name = header.removeprefix(_HEADER)

@@ -1,4 +1,4 @@
-"""A command in a running container, with the caller's terminal or streams (`orch exec`)."""
+"""Runs a command in a container, connected to the client's terminal or streams (`orch exec`)."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from orch_runtime import names
 
 
 class Command(CallerStreams):
-    """One command, from its start to its end.
+    """A command that runs in a container on behalf of a client.
 
     Args:
-        call: what to run.
-        caller: who asked.
-        conversation: with the supervisor; the command ends with it unless it was left alone.
+        call: the command and its options.
+        caller: the stream to the client.
+        conversation: the supervisor connection. Closing it kills the command unless the client has detached.
     """
 
     def __init__(self, call: calls.ExecCall, caller: ClientStream, conversation: Conversation) -> None:
@@ -32,13 +32,11 @@ class Command(CallerStreams):
         self._conversation = conversation
         self._sequence = 0
 
-    # ---- from start to end ---------------------------------------------------------------------------
-
     async def run(self) -> None:
-        """Runs the command until it ends, its caller leaves, or leaves it alone: then it outlives us too.
+        """Runs the command until it exits or the client disconnects. A detached command outlives the agent.
 
         Raises:
-            LinkLost: the runtime is away.
+            LinkLost: the runtime is unreachable.
         """
         answer = await (self._begin_on_terminal() if self._call.tty else self._begin_on_pipes())
         loop = asyncio.get_running_loop()
@@ -61,15 +59,13 @@ class Command(CallerStreams):
             self.close()
 
     async def _leave(self) -> None:
-        """Hands the command's streams to the supervisor, which reads and drops what comes: it waits for nobody."""
+        """Hands the command's streams to the supervisor, which discards the output so that the command never blocks."""
         self.end_input()
         fields = {"exec": self._sequence}
         _, left = self._conversation.send(names.OP_EXEC_LEAVE, fields, [fd for fd, _ in self.outputs])
-        with suppress(LinkRefused):  # it has ended meanwhile
+        with suppress(LinkRefused):  # The command has already exited.
             await left
         await self._caller.say(calls.RelayOutput(result=calls.RelayResult()))
-
-    # ---- beginning -----------------------------------------------------------------------------------
 
     def _fields(self) -> dict[str, Any]:
         call = self._call
@@ -130,8 +126,6 @@ class Command(CallerStreams):
             self.outputs = [(terminal, "stdout")]
         return answer
 
-    # ---- while it runs -------------------------------------------------------------------------------
-
     async def _tell_start(self) -> None:
         await self._conversation.started.wait()
         await self._caller.say(calls.RelayOutput(ready=True))
@@ -141,17 +135,15 @@ class Command(CallerStreams):
         try:
             await self._conversation.call(names.OP_EXEC_SIGNAL, {"exec": self._sequence, "signal": number})
         except (LinkRefused, LinkLost):
-            return  # it has ended meanwhile, which its answer tells
-
-    # ---- its end -------------------------------------------------------------------------------------
+            return  # The command has already exited; its result reports that.
 
     async def _finish(self, answer: asyncio.Future[dict[str, Any]]) -> None:
-        """All that the command has written, then how it ended; a process it left behind may hold its streams on."""
+        """Sends the remaining output and the exit status. Does not wait for children that keep the streams open."""
         self._over.set()
         try:
             result = answer.result()
         except (LinkRefused, LinkLost) as error:
-            # Said here, while the stream lasts: the caller's frames are no longer read after this.
+            # Report the error now: the client's frames are not read after this point.
             failure = calls.CallError(code="FAILED_PRECONDITION", message=str(error))
             await self._caller.say(calls.RelayOutput(error=failure))
             return

@@ -1,7 +1,7 @@
-"""A connection to the supervisor for one caller's command alone: what was started on it ends with it.
+"""A dedicated supervisor connection for one client call. Closing it stops whatever was started on it.
 
-The agent's own link (`orch_agent.packet_client`) is made again when it breaks and its calls are repeated; a command on
-somebody's terminal cannot be repeated, and must not outlive who asked for it.
+The agent's shared link (`orch_agent.packet_client`) reconnects and retries calls. An interactive command cannot be
+retried and must not outlive its client.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CALL_WAIT_S = 10.0
 
 
 class Conversation:
-    """See the module. To be used as an asynchronous context manager.
+    """A connection to the supervisor, used as an asynchronous context manager.
 
     Args:
         path: the supervisor's socket.
@@ -40,7 +40,7 @@ class Conversation:
             self._socket.connect(str(self._path))
         except OSError as error:
             self._socket.close()
-            raise LinkLost(f"the runtime does not answer on this node: {error.strerror}; try again") from error
+            raise LinkLost(f"cannot reach the runtime on this node: {error.strerror}; try again") from error
         self._reader = asyncio.get_running_loop().create_task(self._read())
         return self
 
@@ -55,35 +55,38 @@ class Conversation:
     def send(
         self, operation: str, fields: Mapping[str, object], descriptors: Sequence[int] = ()
     ) -> tuple[int, asyncio.Future[dict[str, Any]]]:
-        """Sends a request; returns its number and its answer to come, which is a LinkRefused or LinkLost if it failed.
+        """Sends a request and returns its sequence number and a future for the response.
+
+        The future raises LinkRefused or LinkLost if the request fails.
 
         Raises:
-            LinkLost: the supervisor is away.
+            LinkLost: the supervisor is unreachable.
         """
         self._sequence += 1
         answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
         data = json.dumps({"seq": self._sequence, "op": operation, **fields}, separators=(",", ":")).encode()
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
         try:
-            # A conversation has few requests under way: the socket's buffer takes them.
+            # Only a few requests are ever in flight, so they fit in the socket buffer.
             self._socket.sendmsg([data], rights)
         except OSError as error:
-            raise LinkLost(f"the runtime went away: {error.strerror}; try again") from error
+            raise LinkLost(f"lost the connection to the runtime: {error.strerror}; try again") from error
         self._answers[self._sequence] = answer
         return self._sequence, answer
 
     async def call(self, operation: str, fields: Mapping[str, object]) -> dict[str, Any]:
-        """Asks and waits for the answer.
+        """Sends a request and returns the response.
 
         Raises:
-            LinkLost, LinkRefused: there is none, or it is an error.
+            LinkLost: no response arrived.
+            LinkRefused: the supervisor returned an error.
         """
         _, answer = self.send(operation, fields)
         try:
             async with asyncio.timeout(CALL_WAIT_S):
                 return await answer
         except TimeoutError as error:
-            raise LinkLost(f"the runtime did not answer {operation!r} in {CALL_WAIT_S:g} s") from error
+            raise LinkLost(f"the runtime did not respond to {operation!r} within {CALL_WAIT_S:g} s") from error
 
     async def _read(self) -> None:
         loop = asyncio.get_running_loop()
@@ -93,7 +96,7 @@ class Conversation:
             except OSError:
                 packet = b""
             if not packet:
-                lost = LinkLost("the runtime was restarted, which ended the command; run it again")
+                lost = LinkLost("the runtime was restarted, which stopped the command; run it again")
                 for answer in self._answers.values():
                     if not answer.done():
                         answer.set_exception(lost)

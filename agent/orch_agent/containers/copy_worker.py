@@ -1,11 +1,11 @@
-"""Reads or writes a tar beneath a container's root, in a process of its own.
+"""A helper process that creates or extracts a tar archive inside a container's root.
 
-Argument: one JSON object. ``{"root": fd, "work": "out", "path", "follow_link"}`` writes a tar to standard output;
+It takes one JSON argument. ``{"root": fd, "work": "out", "path", "follow_link"}`` writes an archive to standard output.
 ``{"root": fd, "work": "in", "path", "source_name", "contents_only", "source_is_directory", "keep_owners"}`` reads one
-from standard input. On failure: status 1 and ``{"error": …, "code": …}`` on standard error.
+from standard input. On failure it prints ``{"error": …, "code": …}`` to standard error and exits with status 1.
 
-The container runs meanwhile and may change its files at any moment: every path is resolved by the kernel beneath the
-root (openat2, RESOLVE_IN_ROOT, no magic links), and every file is looked at through the descriptor that is used.
+The container keeps running and may change its files at any time. The kernel therefore resolves every path inside the
+root (openat2, RESOLVE_IN_ROOT, no magic links), and each file is checked and accessed through the same descriptor.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _KERNEL_FILESYSTEMS = {0x9FA0, 0x62656572, 0x27E0EB, 0x63677270, 0x1CD1, 0x64626
 
 
 class CopyFailedError(Exception):
-    """The copy cannot be made; ``code`` is the name of a gRPC status code."""
+    """Raised when the copy fails. ``code`` is the name of a gRPC status code."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -46,12 +46,12 @@ def _resolve(root: int, path: str, flags: int) -> int:
         return open_in_root(root, path, flags)
     except KernelError as error:
         if error.number == errno.ENOENT:
-            raise CopyFailedError("NOT_FOUND", f"{path}: there is no such file or folder in the container") from error
+            raise CopyFailedError("NOT_FOUND", f"{path}: no such file or directory in the container") from error
         raise CopyFailedError("FAILED_PRECONDITION", f"{path}: {os.strerror(error.number)}") from error
 
 
 def _id_shift(root: int) -> IdShift:
-    """The owner of a container's root folder always lies in the container's range of ids."""
+    """Returns the container's ID range, which always includes the owner of its root directory."""
     return IdShift.containing(os.fstat(root).st_uid)
 
 
@@ -63,7 +63,7 @@ def _is_kernel_filesystem(descriptor: int) -> bool:
 
 
 class _Exactly:
-    """A file that gives as many bytes as its header has promised, though it grow or shrink meanwhile."""
+    """Reads exactly as many bytes as the tar header declares, even if the file grows or shrinks."""
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
         self._file = file
@@ -77,7 +77,7 @@ class _Exactly:
 
 
 class Packer:
-    """Writes files of the container as a tar."""
+    """Writes a container's files to a tar archive."""
 
     def __init__(self, tar: tarfile.TarFile, shift: IdShift) -> None:
         self._tar = tar
@@ -85,7 +85,7 @@ class Packer:
         self._seen: dict[tuple[int, int], str] = {}
 
     def add(self, descriptor: int, name: str, depth: int = 0) -> None:
-        """Adds what an O_PATH descriptor stands for, with all below it; closes the descriptor."""
+        """Adds the file or directory tree behind an O_PATH descriptor, and closes the descriptor."""
         try:
             status = os.fstat(descriptor)
             info = tarfile.TarInfo(name)
@@ -129,17 +129,17 @@ class Packer:
                 try:
                     child = os.open(entry, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
                 except FileNotFoundError:
-                    continue  # removed meanwhile
+                    continue  # Removed since the listing.
                 self.add(child, f"{name}/{entry}", depth + 1)
         finally:
             os.close(folder)
 
 
 def copy_out(root: int, wish: dict[str, Any], output: BinaryIO) -> None:
-    """Writes the tar of one file or folder.
+    """Writes a file or directory to `output` as a tar archive.
 
     Raises:
-        CopyFailedError: it is not there.
+        CopyFailedError: the path does not exist.
     """
     path = str(wish["path"])
     follow = wish["follow_link"] or path.endswith(("/", "/."))
@@ -155,36 +155,38 @@ def copy_out(root: int, wish: dict[str, Any], output: BinaryIO) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """Where entries go: the entry whose name is `source_name` to `base`, the others beneath."""
+    """Maps archive entries to container paths: `source_name` becomes `base`, and other entries go below it."""
 
     #: Path in the container.
     base: str
-    #: First part of the entries' names, which `base` stands for; empty: `base` holds the entries.
+    #: The leading component of entry names that `base` replaces. If empty, entries go directly below `base`.
     source_name: str
-    #: `base` is a file, which is written over.
+    #: Whether `base` is an existing file to overwrite.
     in_place: bool = False
 
     def target(self, name: str) -> str:
-        """The path of an entry.
+        """Returns the container path for an entry.
 
         Raises:
-            CopyFailedError: its name climbs or does not fit.
+            CopyFailedError: the name contains ".." or is outside `source_name`.
         """
         parts = [part for part in os.path.normpath(name).split("/") if part not in ("", ".")]
         if ".." in parts:
-            raise CopyFailedError("INVALID_ARGUMENT", f"the entry {name[:200]!r} climbs with '..'")
+            raise CopyFailedError("INVALID_ARGUMENT", f"archive entry {name[:200]!r} escapes the destination with '..'")
         if self.source_name:
             if parts[:1] != [self.source_name]:
-                raise CopyFailedError("INVALID_ARGUMENT", f"the entry {name[:200]!r} is not of {self.source_name!r}")
+                raise CopyFailedError(
+                    "INVALID_ARGUMENT", f"archive entry {name[:200]!r} is outside {self.source_name!r}"
+                )
             parts = parts[1:]
         return "/".join((self.base.rstrip("/"), *parts)) or "/"
 
 
 def destination(root: int, wish: dict[str, Any]) -> Destination:
-    """Docker's rules: into a folder that is there, over a file that is there, else under a new name.
+    """Chooses the destination as Docker does: into an existing directory, over an existing file, or a new name.
 
     Raises:
-        CopyFailedError: none of them fits.
+        CopyFailedError: none of these applies.
     """
     path, name = str(wish["path"]), str(wish["source_name"])
     is_directory = bool(wish["source_is_directory"])
@@ -194,7 +196,7 @@ def destination(root: int, wish: dict[str, Any]) -> Destination:
         if error.number != errno.ENOENT:
             raise CopyFailedError("FAILED_PRECONDITION", f"{path}: {os.strerror(error.number)}") from error
         if not name or (path.endswith("/") and not is_directory):
-            raise CopyFailedError("NOT_FOUND", f"{path}: there is no such folder in the container") from error
+            raise CopyFailedError("NOT_FOUND", f"{path}: no such directory in the container") from error
         return Destination(path, name)
     try:
         status = os.fstat(descriptor)
@@ -205,14 +207,14 @@ def destination(root: int, wish: dict[str, Any]) -> Destination:
             return Destination(path, "")
         return Destination(path if wish["contents_only"] else f"{path.rstrip('/')}/{name}", name)
     if is_directory or not name:
-        raise CopyFailedError("FAILED_PRECONDITION", f"{path}: a folder cannot be copied over a file")
+        raise CopyFailedError("FAILED_PRECONDITION", f"{path}: cannot overwrite a file with a directory")
     if not stat.S_ISREG(status.st_mode):
-        raise CopyFailedError("FAILED_PRECONDITION", f"{path}: it is neither a folder nor a regular file")
+        raise CopyFailedError("FAILED_PRECONDITION", f"{path}: not a directory or a regular file")
     return Destination(path, name, in_place=True)
 
 
 class ContainerUnpacker:
-    """Places the entries of a tar beneath the container's root."""
+    """Extracts a tar archive inside a container's root."""
 
     def __init__(self, root: int, where: Destination, *, keep_owners: bool) -> None:
         self._root = root
@@ -224,10 +226,10 @@ class ContainerUnpacker:
         self._known_parents: set[str] = set()
 
     def place_all(self, tar: tarfile.TarFile) -> None:
-        """Places every entry, then sets the times of folders.
+        """Extracts every entry, then restores directory timestamps.
 
         Raises:
-            CopyFailedError: an entry cannot be placed; those before it are there.
+            CopyFailedError: an entry cannot be extracted. Earlier entries remain in place.
         """
         for info in tar:
             self._place(info, tar)
@@ -247,11 +249,11 @@ class ContainerUnpacker:
         descriptor = _resolve(self._root, folder or "/", os.O_RDONLY | os.O_DIRECTORY)
         if _is_kernel_filesystem(descriptor):
             os.close(descriptor)
-            raise CopyFailedError("PERMISSION_DENIED", f"{path}: nothing is copied into the kernel's file systems")
+            raise CopyFailedError("PERMISSION_DENIED", f"{path}: cannot copy into a kernel file system")
         return descriptor, name
 
     def _make_parents(self, path: str) -> None:
-        """Create the directories between the destination and an entry; an archive need not list them."""
+        """Creates the directories between the destination and an entry, which an archive need not list."""
         folder = self._where.base.rstrip("/")
         for part in path.removeprefix(folder).split("/")[1:-1]:
             folder = f"{folder}/{part}"
@@ -307,7 +309,7 @@ class ContainerUnpacker:
             try:
                 os.mkdir(name, 0o700, dir_fd=parent)
             except FileExistsError:
-                # One that is there keeps its owner and mode; a link to a folder is one.
+                # An existing directory keeps its owner and mode. A link to a directory counts as a directory.
                 os.close(_resolve(self._root, path, os.O_PATH | os.O_DIRECTORY))
                 return
             finally:
@@ -330,13 +332,13 @@ class ContainerUnpacker:
 
 
 def _open_over(root: int, path: str) -> int:
-    """Open a regular file to be written over; opening a device or a pipe in its place would have effects already."""
+    """Opens a regular file for overwriting. Checks the type first: opening a device or pipe has side effects."""
     found = _resolve(root, path, os.O_PATH)
     try:
         if not stat.S_ISREG(os.fstat(found).st_mode):
-            raise CopyFailedError("FAILED_PRECONDITION", f"{path}: it is no regular file any more")
+            raise CopyFailedError("FAILED_PRECONDITION", f"{path}: no longer a regular file")
         if _is_kernel_filesystem(found):
-            raise CopyFailedError("PERMISSION_DENIED", f"{path}: nothing is copied into the kernel's file systems")
+            raise CopyFailedError("PERMISSION_DENIED", f"{path}: cannot copy into a kernel file system")
         return os.open(f"/proc/self/fd/{found}", os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
     finally:
         os.close(found)
@@ -348,7 +350,7 @@ def _remove(parent: int, name: str, path: str) -> None:
     except FileNotFoundError:
         return
     except IsADirectoryError as error:
-        raise CopyFailedError("FAILED_PRECONDITION", f"{path}: a folder is there, and a file comes") from error
+        raise CopyFailedError("FAILED_PRECONDITION", f"{path}: cannot overwrite a directory with a file") from error
 
 
 def _fill(
@@ -362,7 +364,7 @@ def _fill(
     with os.fdopen(descriptor, "wb", buffering=0) as file:
         assert source is not None
         if shift.root and owner is not None:
-            os.fchown(descriptor, *owner)  # at once, so that the container can remove an interrupted copy
+            os.fchown(descriptor, *owner)  # Set first, so that the container can remove an interrupted copy.
         while data := source.read(COPY_BYTES):
             rest = memoryview(data)
             while rest:
@@ -375,21 +377,21 @@ def _fill(
 
 
 def copy_in(root: int, wish: dict[str, Any], source: BinaryIO) -> None:
-    """Places a tar.
+    """Extracts a tar archive into the container.
 
     Raises:
-        CopyFailedError: it cannot be read or placed.
+        CopyFailedError: the archive cannot be read or extracted.
     """
     where = destination(root, wish)
     try:
         with tarfile.open(fileobj=source, mode="r|*", bufsize=COPY_BYTES, encoding="utf-8") as tar:
             ContainerUnpacker(root, where, keep_owners=bool(wish["keep_owners"])).place_all(tar)
     except tarfile.TarError as error:
-        raise CopyFailedError("INVALID_ARGUMENT", f"this is no tar that can be read: {error}") from error
+        raise CopyFailedError("INVALID_ARGUMENT", f"not a valid tar archive: {error}") from error
 
 
 def main() -> None:
-    """Does one copy."""
+    """Performs the copy described by the command-line argument."""
     wish = json.loads(sys.argv[1])
     try:
         if wish["work"] == "out":

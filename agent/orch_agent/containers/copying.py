@@ -1,4 +1,4 @@
-"""Files out of a running container and into it (`orch cp`): the work of a process of its own, beneath its root."""
+"""Copies files into and out of a running container (`orch cp`) with a helper process."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ MAX_COMPLAINT_BYTES = 65536
 
 
 async def open_root(container_id: str, conversation: Conversation) -> int:
-    """A descriptor of the container's root folder, in its own view of mounts.
+    """Opens the container's root directory, as seen from its mount namespace, and returns the descriptor.
 
     Raises:
-        RelayFailed: the container does not run.
+        RelayFailed: the container is not running.
     """
     pid = await _pid_of(container_id, conversation)
     try:
         root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
-        raise RelayFailed("FAILED_PRECONDITION", "the container has just ended; look at it: orch ps -a") from error
+        raise RelayFailed("FAILED_PRECONDITION", "the container has just exited; check it with orch ps -a") from error
     same = False
     try:
-        # Asked again, as the pid might have been another process's by the time it was opened.
+        # Check again: the PID may have been reused before it was opened.
         same = await _pid_of(container_id, conversation) == pid
     finally:
         if not same:
             os.close(root)
     if not same:
-        raise RelayFailed("FAILED_PRECONDITION", "the container has just ended; look at it: orch ps -a")
+        raise RelayFailed("FAILED_PRECONDITION", "the container has just exited; check it with orch ps -a")
     return root
 
 
@@ -48,17 +48,17 @@ async def _pid_of(container_id: str, conversation: Conversation) -> int:
     state = await conversation.call(names.OP_STATE, {"id": container_id})
     if state["status"] not in (STATUS_RUNNING, STATUS_PAUSED):
         raise RelayFailed(
-            "FAILED_PRECONDITION", f"the container is {state['status']}; files are copied while it runs only"
+            "FAILED_PRECONDITION", f"the container is {state['status']}; files can only be copied while it is running"
         )
     return int(state["pid"])
 
 
 class Copy:
-    """One copy by a worker process, which is ended with it.
+    """A copy in progress. Leaving the context kills its helper process.
 
     Args:
-        root: descriptor of the container's root folder; taken over.
-        wish: what `orch_agent.containers.copy_worker` is to do.
+        root: a descriptor for the container's root directory. This object closes it.
+        wish: the request for `orch_agent.containers.copy_worker`.
     """
 
     def __init__(self, root: int, wish: dict[str, object]) -> None:
@@ -93,10 +93,10 @@ class Copy:
                 await process.wait()
 
     async def send_out(self, caller: ClientStream) -> None:
-        """Passes the tar on to the caller.
+        """Streams the archive to the client.
 
         Raises:
-            RelayFailed: the worker could not make it.
+            RelayFailed: the helper could not create it.
         """
         assert self._process is not None
         assert self._process.stdout is not None
@@ -105,10 +105,10 @@ class Copy:
         await self._check()
 
     async def take_in(self, caller: ClientStream) -> None:
-        """Feeds the worker with the caller's tar.
+        """Streams the client's archive to the helper.
 
         Raises:
-            RelayFailed: the caller went away, or the worker could not place the files.
+            RelayFailed: the client disconnected, or the helper could not extract the files.
         """
         assert self._process is not None
         assert self._process.stdin is not None
@@ -125,7 +125,7 @@ class Copy:
         except (BrokenPipeError, ConnectionResetError):
             await self._check()
             return
-        raise RelayFailed("CANCELLED", "the caller went away while files were copied; what had arrived is there")
+        raise RelayFailed("CANCELLED", "the client disconnected during the copy; the files received so far were kept")
 
     async def _check(self) -> None:
         assert self._process is not None
@@ -138,5 +138,5 @@ class Copy:
             said = json.loads(complaint)
         except ValueError as error:
             text = complaint.decode(errors="replace")[-500:]
-            raise RelayFailed("INTERNAL", f"the copying process ended with status {code}: {text}") from error
+            raise RelayFailed("INTERNAL", f"the copy process exited with status {code}: {text}") from error
         raise RelayFailed(str(said["code"]), str(said["error"]))

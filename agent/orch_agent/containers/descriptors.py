@@ -1,4 +1,4 @@
-"""Waiting for descriptors (pipes, terminals, sockets) on the event loop."""
+"""Asynchronous I/O on raw file descriptors (pipes, terminals and sockets)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ READ_BYTES = 65536
 
 
 async def read_some(descriptor: int, over: asyncio.Event) -> bytes:
-    """What is there to read, waiting for it; empty at the end, or when there is nothing and ``over`` is set.
+    """Waits for data and returns it. Returns b"" at end of file, or if ``over`` is set and no data is left.
 
-    A terminal whose program is gone says EIO where a pipe has its end.
+    A terminal reports EIO instead of end of file once its program has exited.
     """
     loop = asyncio.get_running_loop()
     while True:
@@ -36,7 +36,7 @@ async def read_some(descriptor: int, over: asyncio.Event) -> bytes:
 
 
 async def write_all(descriptor: int, data: bytes, over: asyncio.Event) -> bool:
-    """Writes everything, waiting for room; False when nobody reads any more, or ``over`` is set."""
+    """Writes all data. Returns False if the reader is gone, or if ``over`` is set while the write is blocked."""
     loop = asyncio.get_running_loop()
     rest = memoryview(data)
     while rest:
@@ -60,7 +60,7 @@ async def write_all(descriptor: int, data: bytes, over: asyncio.Event) -> bool:
 
 
 async def receive_descriptor(connection: socket.socket) -> int:
-    """The descriptor that is sent over a socket; -1 when the other side goes away without sending one."""
+    """Receives a file descriptor over a socket. Returns -1 if the peer closes it without sending one."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     loop.add_reader(connection, ready.set)

@@ -1,4 +1,4 @@
-"""The processes of a container, as both it and the node see them (`orch top`)."""
+"""Lists a container's processes with their PIDs inside the container and on the node (`orch top`)."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _PSEUDO_TERMINAL_MAJORS = range(136, 144)
 
 
 def read_processes(pids: Iterable[int], container_pid: int) -> list[calls.ContainerProcess]:
-    """Reads /proc for each pid of the node; those that end meanwhile are left out.
+    """Reads process details from /proc, skipping processes that have exited.
 
     Args:
-        pids: the container's processes.
-        container_pid: its first process, whose /etc/passwd names the users.
+        pids: the container's processes, as host PIDs.
+        container_pid: the main process. User names come from its /etc/passwd.
     """
     names = user_names(container_pid)
     boot_ms = _boot_time_ms()
@@ -42,7 +42,7 @@ def read_processes(pids: Iterable[int], container_pid: int) -> list[calls.Contai
 
 
 def user_names(container_pid: int) -> dict[int, str]:
-    """Names by uid, of the container's own /etc/passwd; empty when there is none."""
+    """Returns user names by UID from the container's /etc/passwd, or an empty mapping if it has none."""
     try:
         root = os.open(f"/proc/{container_pid}/root", os.O_PATH | os.O_CLOEXEC)
     except OSError:
@@ -72,7 +72,7 @@ def user_names(container_pid: int) -> dict[int, str]:
 
 
 def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.ContainerProcess, int]:
-    """One process, and the pid of its parent as the node sees it (proc(5), /proc/pid/stat)."""
+    """Returns a process and the host PID of its parent. See /proc/pid/stat in proc(5)."""
     folder = Path(f"/proc/{pid}")
     text = (folder / "stat").read_text(encoding="utf-8", errors="replace")
     name = text[text.index("(") + 1 : text.rindex(")")]

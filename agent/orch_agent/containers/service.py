@@ -1,4 +1,4 @@
-"""Serves the relayed calls about one running container."""
+"""Serves relayed calls that target a running container."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ MAX_CALLS = 128
 
 
 class ContainerCalls:
-    """See the module.
+    """Dispatches exec, copy, top, pause and attach calls, and limits how many run concurrently.
 
     Args:
-        runtime_socket: the supervisor's.
-        controllers: gives the node's tasks.
+        runtime_socket: the supervisor's socket.
+        controllers: the node's task controllers by task ID.
     """
 
     def __init__(
@@ -40,20 +40,25 @@ class ContainerCalls:
         self._under_way = 0
 
     async def serve(self, call: calls.RelayCall, stream: Stream) -> None:
-        """Serves one call to its end.
+        """Serves a call until it completes.
 
         Raises:
-            RelayFailed: it cannot be served.
-            LinkLost: the runtime went away.
+            RelayFailed: the call cannot be served.
+            LinkLost: the connection to the runtime was lost.
         """
         kind = call.WhichOneof("call")
         assert kind is not None
         task_id = getattr(call, kind).task_id
         controller = self._controllers().get(task_id)
         if controller is None or controller.is_over:
-            raise RelayFailed("NOT_FOUND", f"task {task_id} does not run on this node any more; look: orch ps -a")
+            raise RelayFailed(
+                "NOT_FOUND", f"task {task_id} is no longer running on this node; check it with orch ps -a"
+            )
         if self._under_way >= MAX_CALLS:
-            raise RelayFailed("RESOURCE_EXHAUSTED", f"{MAX_CALLS} such calls are under way on this node; end some")
+            raise RelayFailed(
+                "RESOURCE_EXHAUSTED",
+                f"this node already has {MAX_CALLS} open container calls; close some and try again",
+            )
         self._under_way += 1
         try:
             await self._serve(kind, call, controller, ClientStream(stream))

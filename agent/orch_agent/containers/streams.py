@@ -1,4 +1,4 @@
-"""The streams of a program in a container, and their way to a caller and back."""
+"""Forwards the standard streams of a containerised process to and from a client."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from orch_proto import node_pb2 as calls
 
 
 class CallerStreams(ABC):
-    """Passes output on to a caller, and carries out what the caller says."""
+    """Forwards output to a client and handles the client's input frames."""
 
     def __init__(self, caller: ClientStream) -> None:
         self._caller = caller
         self._over = asyncio.Event()
         self._pumps: list[asyncio.Task[None]] = []
-        #: Where the caller's input goes, -1 for nowhere; a terminal stands here as well, if it may be typed on.
+        #: The descriptor that receives the client's input, or -1. This may be the terminal.
         self.stdin = -1
-        #: The program's terminal, -1 when it has none.
+        #: The process's terminal, or -1 if it has none.
         self.terminal = -1
-        #: What is read, with the name of each stream.
+        #: The descriptors to read output from, each with its stream name.
         self.outputs: list[tuple[int, str]] = []
-        #: The caller has left, and what runs goes on.
+        #: Whether the client has detached and left the process running.
         self.detached = False
 
     @abstractmethod
@@ -35,7 +35,7 @@ class CallerStreams(ABC):
         """Sends a signal to the program."""
 
     def start_pumps(self) -> None:
-        """Begins to pass output on."""
+        """Starts forwarding output."""
         loop = asyncio.get_running_loop()
         self._pumps = [loop.create_task(self._pump(fd, stream)) for fd, stream in self.outputs]
 
@@ -45,7 +45,7 @@ class CallerStreams(ABC):
             await self._caller.say(calls.RelayOutput(exec_output=output))
 
     async def listen(self) -> None:
-        """Carries out what the caller says, until it leaves."""
+        """Handles input frames until the client detaches or disconnects."""
         while (frame := await self._caller.next_input()) is not None:
             match frame.WhichOneof("input"):
                 case "data":
@@ -62,24 +62,24 @@ class CallerStreams(ABC):
                     return
 
     def resize(self, rows: int, columns: int) -> None:
-        """Gives the program's terminal the size of the caller's."""
+        """Resizes the process's terminal to match the client's."""
         if self.terminal >= 0 and max(rows, columns) < 65536:
             fcntl.ioctl(self.terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
     def end_input(self) -> None:
-        """The caller has nothing more to send: a program on a terminal is not told, as it has no such end."""
+        """Handles the end of the client's input. A terminal cannot be half-closed, so it stays open."""
         if self.terminal < 0:
             self.close_stdin()
 
     def close_stdin(self) -> None:
-        """Lets go of the input."""
+        """Closes the input descriptor."""
         descriptor, self.stdin = self.stdin, -1
         if descriptor >= 0 and descriptor != self.terminal:
             asyncio.get_running_loop().remove_writer(descriptor)
             os.close(descriptor)
 
     def close(self) -> None:
-        """Lets go of everything; a terminal that nobody else holds hangs its programs up."""
+        """Closes all descriptors. Closing the last descriptor of a terminal sends SIGHUP to its processes."""
         self._over.set()
         for pump in self._pumps:
             pump.cancel()

@@ -1,4 +1,4 @@
-"""The addresses of a node: where it listens as a manager, where others reach it, and where its tasks' traffic goes."""
+"""Chooses a node's listen, advertise and data-path addresses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_rpc.errors import InvalidArgument
 
 
 class AddressRequest(Protocol):
-    """What making, joining and restoring a cluster have in common; empty fields are to be chosen."""
+    """The address fields shared by init, join and restore requests. Empty fields get defaults."""
 
     advertise_address: str
     listen_address: str
@@ -22,14 +22,14 @@ class AddressRequest(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """See `NodeMembership`."""
+    """A node's resolved addresses. `NodeMembership` describes each of them."""
 
     advertise: Address
     listen: Address
     data_path: str
 
     def membership(self, node_id: str, cluster_id: str) -> NodeMembership:
-        """The place of this node in a cluster that it founds."""
+        """Returns a membership with these addresses and this node as the only manager."""
         return NodeMembership(
             node_id=node_id,
             cluster_id=cluster_id,
@@ -41,10 +41,10 @@ class NodeAddresses:
 
 
 def node_addresses(request: AddressRequest, *, advertise_default: str, listen_default: str) -> NodeAddresses:
-    """The addresses that a request, the daemon's options and the host's default route give, in this order.
+    """Resolves addresses from the request, then the daemon's options, then the host's default route.
 
     Raises:
-        InvalidArgument: one of them cannot be used.
+        InvalidArgument: an address is not usable.
     """
     listen = parse_address(request.listen_address or listen_default, "the listen address")
     wanted = request.advertise_address or advertise_default
@@ -59,15 +59,15 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
     if advertise.is_unspecified:
         raise InvalidArgument(
             f"cannot use the advertise address {advertise}",
-            "it stands for every address of a host, so that nobody can be reached there",
-            "name the address that other nodes reach this one at",
+            "other nodes cannot connect to a wildcard address",
+            "specify the address at which other nodes can reach this one",
         )
     return NodeAddresses(advertise, listen, request.data_path_address or advertise.host)
 
 
 def own_address() -> str:
-    """The address by which this host is known to others: that of its default route, else loopback."""
-    # Documentation addresses (RFC 5737, RFC 3849); a datagram socket sends nothing.
+    """Returns the source address of the host's default route, or the loopback address if there is none."""
+    # Documentation addresses (RFC 5737, RFC 3849). Connecting a datagram socket sends nothing.
     for family, anywhere in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((anywhere, 9))

@@ -1,6 +1,6 @@
-"""The agent: everything on this node that is there because it is in a cluster, put together.
+"""Assembles the agent: the components that run on a node while it is a cluster member.
 
-Nothing here decides anything; it makes the parts, joins them, and owns their tasks.
+This module only creates the components, connects them and owns their asyncio tasks.
 """
 
 from __future__ import annotations
@@ -75,51 +75,51 @@ log = logs.get("agent")
 
 @dataclass(frozen=True, slots=True)
 class NodePaths:
-    """Where things are on this node."""
+    """The node's directories, sockets and local settings."""
 
     state_dir: Path
     run_dir: Path
     runtime_root: Path
     network_root: Path
     manager_socket: Path
-    #: Where slirp4netns takes orders for an orchd that runs without root; None for one with root.
+    #: The slirp4netns API socket in rootless mode, otherwise None.
     slirp_socket: Path | None = None
-    #: What the node allows containers beyond their walls: words of `orch_model.privileges`.
+    #: The privileges that this node allows containers to have. See `orch_model.privileges`.
     policies: tuple[str, ...] = ()
-    #: What the node offers besides CPU and memory.
+    #: The resources that the node offers besides CPU and memory.
     generic_resources: tuple[GenericResource, ...] = ()
-    #: When images that nothing wants are removed; None: when told alone.
+    #: The disk usage thresholds for image garbage collection. None disables automatic collection.
     image_marks: WaterMarks | None = None
 
 
 class NodeEvents(Protocol):
-    """What the leader says of the node rather than of its tasks; and who the node is."""
+    """Provides the node's identity and receives the leader's updates about the node itself."""
 
     @property
     def certificate_ends_unix_ms(self) -> int:
-        """When the node's certificate ends."""
+        """The expiry time of the node's certificate."""
 
     @property
     def is_manager(self) -> bool:
         """Whether this node runs a manager."""
 
     def node_changed(self, node: objects.Node) -> None:
-        """The node's own object, as it is now."""
+        """Handles a new version of this node's Node object."""
 
     def managers_changed(self, addresses: tuple[str, ...]) -> None:
-        """The cluster's managers, when they are others than before."""
+        """Handles a change in the list of managers."""
 
 
 class Agent:
-    """The node's agent, from joining to leaving.
+    """The node's agent. It must be created on a running event loop.
 
     Args:
-        membership: the node's place in the cluster.
-        hostname: its name.
-        places: its folders and sockets.
-        metrics_address: where /metrics is served, ``host:port``; empty: nowhere.
-        dial: makes the channel to the manager at an address.
-        node: told what the leader says of the node itself.
+        membership: the node's cluster membership.
+        hostname: the node's name.
+        places: the node's directories and sockets.
+        metrics_address: the ``host:port`` for /metrics. Empty disables the endpoint.
+        dial: returns a channel to the manager at an address.
+        node: receives updates about the node itself.
     """
 
     def __init__(
@@ -139,9 +139,9 @@ class Agent:
         description = describe_node(hostname, membership.data_path_address)
         self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
         self._hostname = hostname
-        self._images = ImageStore(places.state_dir / "images", sweep=False)  # `ImageCollection` does
+        self._images = ImageStore(places.state_dir / "images", sweep=False)  # `ImageCollection` sweeps it.
         uploads = places.state_dir / "uploads"
-        files.remove_tree(uploads)  # what was on its way when the node was killed
+        files.remove_tree(uploads)  # Left over from interrupted uploads.
         self._snapshots = Snapshots(places.state_dir / "snapshots")
         self._volumes = VolumeStore(places.state_dir / "volumes")
         self._mount_points = MountPoints(places.run_dir / "mounts")
@@ -162,7 +162,7 @@ class Agent:
         )
         self._runtime = Runtime(self._runtime_link)
         self._health = NodeHealth(self._runtime_link, self._network_link, places.state_dir, places.run_dir)
-        # Without root the node is behind a translator of addresses, which carries no overlay.
+        # A rootless node is behind NAT, which cannot carry overlay traffic.
         is_rootless = places.slirp_socket is not None
         data_path = "" if is_rootless else membership.data_path_address
         here = Here(membership.node_id) if is_rootless else Here.on_this_host(membership.node_id, data_path)
@@ -264,16 +264,16 @@ class Agent:
 
     @property
     def session_connected(self) -> bool:
-        """Whether the leader hears this node."""
+        """Whether the node has a session with the leader."""
         return self._session.facts.connected
 
     @property
     def last_error(self) -> str:
-        """Why there is no session, if there is none."""
+        """The reason why there is no session. Empty while connected."""
         return "" if self.session_connected else self._session.facts.last_error
 
     async def run(self) -> None:
-        """Serves until cancelled; containers go on without it."""
+        """Runs until cancelled. Containers keep running afterwards."""
         stop_metrics: Callable[[], None] | None = None
         try:
             async with asyncio.TaskGroup() as group:
@@ -315,13 +315,13 @@ class Agent:
         finally:
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
-            await self._image_workers.close()  # or systemd reports it as a left-over process
+            await self._image_workers.close()  # Otherwise systemd reports a leftover process.
 
     def _forwarder(self, api: Path) -> PortForwarder:
         return PortForwarder(api, self._network.published, self.worker.note_unpublished)
 
     def turn_to_managers_now(self) -> None:
-        """A manager has come up: the session need not wait for its next attempt."""
+        """Skips the session's current backoff because a manager has become available."""
         self._session.try_now()
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
@@ -330,7 +330,7 @@ class Agent:
         return await NodeShutdown(self.worker, self._session, self._reporter, self._network).run(reason, limit_s)
 
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
-        """Ends the network process with all it made, then the supervisor and the keeper; returns notes on failures."""
+        """Stops the network process, the supervisor and the keeper, and removes their state. Returns any errors."""
         notes = []
         for link, fields in ((self._network_link, {"remove": True}), (self._runtime_link, {"force": force})):
             try:
@@ -346,7 +346,7 @@ class Agent:
         self.worker.assignments(received)
 
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
-        """A session has begun."""
+        """Applies the manager list and the Node object that arrive with a new session."""
         self.managers_changed(opened.managers)
         self._events.node_changed(opened.node)
 
@@ -359,7 +359,7 @@ class Agent:
         self.worker.session_lost()
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
-        """A manager named all managers."""
+        """Updates the list of known managers."""
         addresses = list(addresses)
         if addresses and self._events.is_manager:
             # Right after an address change, the cluster still lists this node's manager under the old address.
@@ -368,7 +368,7 @@ class Agent:
             self._events.managers_changed(self._managers.addresses)
 
     def node_changed(self, node: objects.Node) -> None:
-        """The leader changed this node's object; what matters of it comes as assignments."""
+        """Handles an update of this node's Node object. Any effect on tasks arrives as assignments."""
         log.debug("node.changed", availability=node.spec.availability)
         self._events.node_changed(node)
 
@@ -380,8 +380,6 @@ class Agent:
         """Serves a long call."""
         await self._relay.serve(relay_id, channel)
 
-    # ---- inside ------------------------------------------------------------------------------------
-
     def _runtime_event(self, event: JsonObject) -> None:
         self.worker.runtime_event(event)
 
@@ -392,7 +390,7 @@ class Agent:
         await self._network.connected()
 
     async def _attend(self) -> None:
-        # A node that came without its key would be cut off from encrypted networks until it has told it.
+        # A node that connected without its key would be cut off from encrypted networks until it reported the key.
         await self._data_path.learn_key()
         await self._session.run()
 
@@ -401,7 +399,7 @@ class Agent:
         self._session.describe_again()
 
     async def _data_path_key(self) -> bytes:
-        """The node's public key; the one that is known while the network process does not answer."""
+        """Returns the node's public key, or the last known key if the network process does not respond."""
         with suppress(LinkLost, LinkRefused):
             answer = await self._network_link.call(protocol.OP_KEY, timeout_s=5.0)
             return bytes.fromhex(answer["key"])
@@ -438,6 +436,6 @@ class Agent:
         return {task_id for task_id, controller in list(self.worker.controllers.items()) if not controller.is_put_away}
 
     def _volume_users(self, volume: str) -> list[str]:
-        # What an ended task leaves is put away after its stack is said to be gone: its volumes are free by then.
+        # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
         tasks = [controller.task for controller in list(self.worker.controllers.values()) if not controller.is_over]
         return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))

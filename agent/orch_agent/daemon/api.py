@@ -1,4 +1,4 @@
-"""The node daemon's own API, on a unix socket: what is about this node rather than about the cluster."""
+"""The daemon's local API, served on a Unix socket. It manages this node rather than the cluster."""
 
 from __future__ import annotations
 
@@ -21,39 +21,39 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class NodeDaemon(Protocol):
-    """What the API asks of the daemon."""
+    """The daemon operations that the API exposes."""
 
     damage: FailedPrecondition | None
     hostname: str
 
     @property
     def member(self) -> ClusterNode | None:
-        """The node in its cluster."""
+        """The running cluster node, if this node is a member."""
 
     @property
     def state_dir(self) -> Path:
-        """Where a backup is put while it is received."""
+        """The directory that holds a backup while it is uploaded."""
 
     async def init_cluster(self, request: daemon.InitClusterRequest) -> daemon.InitClusterResponse:
-        """Makes a cluster of one manager."""
+        """Creates a single-manager cluster."""
 
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
         """Joins a cluster."""
 
     async def leave_cluster(self, *, force: bool) -> list[str]:
-        """Stops the tasks and forgets the cluster; returns notes for people."""
+        """Stops all tasks and leaves the cluster. Returns notes for the user."""
 
     async def unlock_cluster(self, key: str) -> None:
-        """Gives a locked manager its key."""
+        """Unlocks a locked manager."""
 
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
-        """Has this node's manager go on alone."""
+        """Makes this node the cluster's only manager."""
 
     async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
-        """Makes a cluster from a backup."""
+        """Restores a cluster from a backup."""
 
     def shut_down(self, *, remove_everything: bool) -> None:
-        """Asks the daemon to end."""
+        """Asks the daemon to exit."""
 
 
 class DaemonService(daemon_pb2_grpc.DaemonServicer):
@@ -63,7 +63,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         self._node = node
 
     async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:  # noqa: N802, ARG002 -- gRPC's names
-        """State of this node."""
+        """Returns the state of this node."""
         member = self._node.member
         info = (
             describe(member) if member is not None else daemon.NodeInfoResponse(state=daemon.MEMBERSHIP_STATE_INACTIVE)
@@ -75,7 +75,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         return info
 
     async def InitCluster(self, request: daemon.InitClusterRequest, context: _Context) -> daemon.InitClusterResponse:  # noqa: N802, ARG002
-        """Makes a cluster of one manager."""
+        """Creates a single-manager cluster."""
         return await self._node.init_cluster(request)
 
     async def JoinCluster(self, request: daemon.JoinClusterRequest, context: _Context) -> daemon.JoinClusterResponse:  # noqa: N802, ARG002
@@ -91,7 +91,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         request: daemon.UnlockClusterRequest,
         context: _Context,  # noqa: ARG002
     ) -> daemon.UnlockClusterResponse:
-        """Unseals a locked manager."""
+        """Unlocks a locked manager."""
         await self._node.unlock_cluster(request.unlock_key)
         return daemon.UnlockClusterResponse()
 
@@ -100,11 +100,11 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         request: daemon.RecoverClusterRequest,  # noqa: ARG002
         context: _Context,  # noqa: ARG002
     ) -> daemon.RecoverClusterResponse:
-        """Makes this manager the only one."""
+        """Makes this node the cluster's only manager."""
         return await self._node.recover_cluster()
 
     async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:  # noqa: N802, ARG002
-        """Makes a cluster from a backup, which comes in parts."""
+        """Restores a cluster from a streamed backup."""
         with tempfile.NamedTemporaryFile(dir=self._node.state_dir, prefix="restore-") as backup:
             first = await _receive(request_iterator, backup)
             backup.flush()
@@ -112,16 +112,16 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         return daemon.RestoreClusterResponse(node_id=restored.node_id, cluster_id=restored.cluster_id)
 
     async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:  # noqa: N802, ARG002
-        """Ends the daemon."""
+        """Stops the daemon."""
         self._node.shut_down(remove_everything=request.remove_everything)
         return daemon.ShutdownResponse()
 
 
 async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: Any) -> daemon.RestoreClusterRequest:
-    """Writes the parts of a backup down; returns the first message, which has the options.
+    """Writes a streamed backup to a file and returns the first message, which carries the options.
 
     Raises:
-        InvalidArgument: there is nothing, or more than a backup can be.
+        InvalidArgument: the backup is empty or too large.
     """
     first: daemon.RestoreClusterRequest | None = None
     size = 0
@@ -129,15 +129,17 @@ async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: A
         first = first or part
         size += len(part.data)
         if size > defaults.BACKUP_BYTES:
-            raise InvalidArgument("cannot restore", f"a backup has at most {defaults.BACKUP_BYTES} bytes", "")
+            raise InvalidArgument(
+                "cannot restore", f"the backup exceeds the limit of {defaults.BACKUP_BYTES} bytes", ""
+            )
         stream.write(part.data)
     if first is None or not size:
-        raise InvalidArgument("cannot restore", "the backup is empty", "name a file that orch cluster backup made")
+        raise InvalidArgument("cannot restore", "the backup is empty", "specify a file created by orch cluster backup")
     return first
 
 
 def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
-    """The state of a node that is in a cluster."""
+    """Returns the state of a node that is a cluster member."""
     failure = member.manager.failure if member.manager is not None else ""
     connected = member.agent.session_connected
     state = daemon.MEMBERSHIP_STATE_ACTIVE if connected else daemon.MEMBERSHIP_STATE_PENDING

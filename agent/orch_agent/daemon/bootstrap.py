@@ -1,4 +1,4 @@
-"""The objects that a new cluster begins with: itself and its first node."""
+"""Bootstraps a new cluster: its root CA, its join tokens, and the initial Cluster and Node objects."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ SCHEMA_VERSION = 1
 
 
 def _check_pools(network: specs.NetworkDefaults) -> None:
-    """The blocks that subnets are to be cut from hold at least one."""
+    """Raises InvalidArgument unless every address pool is valid and can hold at least one subnet."""
     length = network.subnet_prefix_length or defaults.SUBNET_PREFIX_LENGTH
-    what = "cannot cut networks from the address pools"
+    what = "cannot allocate subnets from the address pools"
     if not 8 <= length <= 29:
-        raise InvalidArgument(what, f"subnets of /{length} are wanted", "name a length of 8 to 29")
+        raise InvalidArgument(what, f"the subnet length /{length} is out of range", "use a length from 8 to 29")
     for text in network.address_pools:
         try:
             pool = ipaddress.ip_network(text)
         except ValueError as error:
             raise InvalidArgument(
-                what, f"'{text}' is none: {error}", "write it as 10.0.0.0/8 or fd00:5::/48"
+                what, f"'{text}' is not a valid pool: {error}", "use CIDR notation, such as 10.0.0.0/8 or fd00:5::/48"
             ) from error
         wanted = length if pool.version == 4 else defaults.SUBNET_PREFIX_LENGTH_IPV6
         if pool.prefixlen > wanted:
-            raise InvalidArgument(what, f"{pool} has no room for a subnet of /{wanted}", "name a larger one")
+            raise InvalidArgument(what, f"{pool} is too small for a /{wanted} subnet", "use a larger pool")
 
 
 def founding_objects(
     membership: NodeMembership, hostname: str, request: daemon.InitClusterRequest, trust: FirstNodeTrust
 ) -> objects.StoreChanges:
-    """The first transaction of a cluster: the Cluster object with every default in it, and the Node of its founder.
+    """Returns a cluster's first transaction: the Cluster object with defaults applied, and the first Node.
 
     Raises:
-        InvalidArgument: an address pool cannot be used.
+        InvalidArgument: an address pool is not usable.
     """
     _check_pools(request.spec.network)
     spec = specs.ClusterSpec()
@@ -71,7 +71,7 @@ def founding_objects(
         role=specs.NODE_ROLE_MANAGER,
         description=describe_node(hostname, membership.data_path_address),
         status=objects.NodeStatus(
-            state=objects.NODE_STATE_UNKNOWN, message="has not been heard of yet", address=membership.host
+            state=objects.NODE_STATE_UNKNOWN, message="has not connected yet", address=membership.host
         ),
         certificate=objects.NodeCertificate(
             role=specs.NODE_ROLE_MANAGER,

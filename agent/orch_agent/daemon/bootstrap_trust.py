@@ -15,13 +15,13 @@ from orch_rpc.tokens import JoinToken, new_secret
 
 @dataclass(frozen=True, slots=True)
 class FirstNodeTrust:
-    """What a founder begins with."""
+    """The trust material of a new cluster's first node."""
 
-    #: For the Cluster object; it holds the root's key.
+    #: The root CA for the Cluster object, including its private key.
     root_ca: objects.RootCa
-    #: Of the founding node.
+    #: The first node's identity.
     identity: Identity
-    #: Admits workers.
+    #: The join token for workers.
     worker_token: str
 
     def __repr__(self) -> str:
@@ -29,11 +29,11 @@ class FirstNodeTrust:
 
 
 def found_trust(membership: NodeMembership, lifetime_ms: int = 0) -> FirstNodeTrust:
-    """Makes a root and, with it, the founder's certificate; takes some milliseconds of a processor.
+    """Creates a root CA and issues the first node's certificate. Blocks for a few milliseconds.
 
     Args:
-        membership: of the founder.
-        lifetime_ms: of its certificate; 0: the default.
+        membership: the first node's membership.
+        lifetime_ms: the certificate's lifetime. 0 selects the default.
     """
     now = time.time_ns() // 1_000_000
     authority = new_authority(membership.cluster_id, now_unix_ms=now)

@@ -1,8 +1,8 @@
-"""The node's certificate: how it gets the first one, and how it gets the next in time.
+"""Obtains the node's first certificate and renews it before it expires.
 
-A certificate is renewed at a random point between half and four fifths of its life, over a connection that shows the
-present one, and at once when the manager asks for it: the node's role changed, or the cluster's root. Every
-certificate has a key of its own.
+Renewal happens at a random point between 50% and 80% of the certificate's lifetime and is authenticated with the
+current certificate. A manager can also request immediate renewal after a role change or during root CA rotation. Every
+renewal uses a new key.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 _JOIN_ATTEMPTS: Final = 3
 _RETRY_FIRST_S: Final = 1.0
 _RETRY_LAST_S: Final = 300.0
-#: Longest sleep: a clock that jumped, or a host that slept, is noticed by then.
+#: The longest single sleep, so that a clock jump or a suspended host is noticed in time.
 _LONGEST_WAIT_S: Final = 600.0
 
 
@@ -41,11 +41,11 @@ def _now_unix_ms() -> int:
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a node knows after it was let in."""
+    """The result of joining a cluster."""
 
-    #: Who it is; to be saved.
+    #: The node's new identity. The caller must save it.
     identity: Identity
-    #: `host:port` of the managers that can be reached; the one that let it in comes first.
+    #: The `host:port` of each reachable manager, starting with the one that admitted the node.
     managers: tuple[str, ...]
 
 
@@ -57,25 +57,26 @@ async def join(
     availability: NodeAvailability.ValueType = NodeAvailability.NODE_AVAILABILITY_UNSPECIFIED,
     previous: Identity | None = None,
 ) -> Joined:
-    """Joins a cluster: checks the manager by the token's digest, then shows the token's secret and gets a certificate.
+    """Verifies a manager against the token's digest, then exchanges the token's secret for a certificate.
 
     Args:
-        manager: any manager of the cluster; the port for joining stands above its own.
-        token_text: the join token; it decides the role.
+        manager: the address of any manager. The join port is derived from it.
+        token_text: the join token, which determines the role.
         hostname: the node's name.
-        availability: whether the node takes tasks.
-        previous: the identity that the node had, expired or not: of the same cluster, it keeps its id.
+        availability: whether the node accepts tasks.
+        previous: the node's earlier identity, which may have expired. If it belongs to the same cluster, the node keeps
+            its ID.
 
     Raises:
-        InvalidArgument: the token is none.
-        Unauthenticated: the manager is of another cluster, or does not accept the token.
-        OrchError: the manager cannot be reached, or refuses.
+        InvalidArgument: the token is malformed.
+        Unauthenticated: the manager belongs to another cluster or rejects the token.
+        OrchError: the manager is unreachable or refuses the request.
     """
     token = parse_token(token_text)
     root = await fetch_root(manager, token.root_digest)
     key = previous.key_pem if previous is not None else certificates.new_key()
     request = ca.IssueNodeCertificateRequest(
-        # Asked with one request however often: a repeated call finds the node that the first one made.
+        # Every attempt sends the same CSR, so a retry finds the node that an earlier attempt created.
         csr_pem=certificates.new_request(key, hostname[:64]),
         token=token_text.strip(),
         availability=availability,
@@ -99,10 +100,10 @@ async def join(
 
 
 def _identity_of(answer: ca.IssueNodeCertificateResponse, key: bytes) -> Identity:
-    """The identity in a manager's answer.
+    """Validates a manager's response and returns the identity in it.
 
     Raises:
-        Internal: its parts do not belong together.
+        Internal: the certificate, key and roots do not match.
     """
     try:
         identity = Identity(answer.certificate_pem, key, answer.roots_pem)
@@ -110,19 +111,19 @@ def _identity_of(answer: ca.IssueNodeCertificateResponse, key: bytes) -> Identit
         raise Internal("cannot use the certificate that the manager issued", error.why) from error
     if not certificates.is_issued_by(identity.certificate_pem, [identity.roots_pem]):
         raise Internal(
-            "cannot use the certificate that the manager issued", "none of the roots that came along signed it"
+            "cannot use the certificate that the manager issued", "it is not signed by any of the root CAs sent with it"
         )
     if identity.name != answer.node_id or not identity.role.is_node:
-        raise Internal("cannot use the certificate that the manager issued", "it is not this node's")
+        raise Internal("cannot use the certificate that the manager issued", "it does not belong to this node")
     return identity
 
 
 async def renew(manager: Address | str, identity: Identity) -> Identity:
-    """Asks a manager for the next certificate, with a fresh key.
+    """Requests a new certificate for a new key.
 
     Raises:
-        Unauthenticated: the present one has expired, or the node was removed.
-        OrchError: the manager cannot be reached, or refuses.
+        Unauthenticated: the current certificate has expired, or the node was removed.
+        OrchError: the manager is unreachable or refuses the request.
     """
     key = certificates.new_key()
     async with manager_channel(manager, identity) as channel:
@@ -133,16 +134,16 @@ async def renew(manager: Address | str, identity: Identity) -> Identity:
             )
     renewed = _identity_of(answer, key)
     if (renewed.name, renewed.cluster_id) != (identity.name, identity.cluster_id):
-        raise Internal("cannot use the certificate that the manager issued", "it is of another node or cluster")
+        raise Internal("cannot use the certificate that the manager issued", "it belongs to another node or cluster")
     return renewed
 
 
 def renewal_time_unix_ms(identity: Identity, point: float) -> int:
-    """When to renew.
+    """Returns the time at which to renew a certificate.
 
     Args:
-        identity: with the certificate.
-        point: from 0, the earliest time, to 1, the latest.
+        identity: holds the certificate.
+        point: the position in the renewal window, from 0 (earliest) to 1 (latest).
     """
     facts = identity.facts
     begins = facts.not_before_unix_ms + defaults.CERTIFICATE_BACKDATE_MS
@@ -151,13 +152,13 @@ def renewal_time_unix_ms(identity: Identity, point: float) -> int:
 
 
 class CertificateRenewer:
-    """Keeps the node's certificate fresh.
+    """Renews the node's certificate in the background.
 
     Args:
-        store: where the identity stands; there must be one.
-        managers: `host:port` of the managers known now.
-        clock_unix_ms: the time.
-        chance: spreads renewals.
+        store: holds the identity, which must already exist.
+        managers: returns the `host:port` of each known manager.
+        clock_unix_ms: returns the current time.
+        chance: the source of jitter.
     """
 
     def __init__(
@@ -173,21 +174,21 @@ class CertificateRenewer:
         self._clock_unix_ms = clock_unix_ms
         self._chance = chance or random.Random()  # noqa: S311 -- jitter, no secret
         self._asked = asyncio.Event()
-        #: The identity in force; servers and channels read it from here.
+        #: Provides the current identity to servers and channels.
         self.source = IdentitySource(store, lambda error: log.error("identity.unreadable", why=error))
-        #: Why the certificate could not be renewed; empty when it could, or need not be yet. For people.
+        #: A description of the last renewal failure. Cleared when a renewal succeeds.
         self.problem = ""
         self.renewals = 0
 
     def renew_now(self) -> None:
-        """Renews as soon as possible: the manager asks for it."""
+        """Triggers a renewal as soon as possible."""
         self._asked.set()
 
     async def run(self, on_renewed: Callable[[Identity], Awaitable[None]]) -> None:
-        """Renews in time until cancelled.
+        """Renews the certificate whenever it is due, until cancelled.
 
         Args:
-            on_renewed: told of each new identity after it was saved; its role may be another.
+            on_renewed: called with each new identity after it is saved. The role may have changed.
         """
         while True:
             await self._until_due()
@@ -208,7 +209,7 @@ class CertificateRenewer:
             return
 
     async def _renew_until_done(self) -> Identity:
-        """Tries manager after manager, with a growing pause after each round."""
+        """Tries each manager in turn, with exponential backoff between rounds."""
         delay_s = _RETRY_FIRST_S
         while True:
             identity = self.source.current()
@@ -234,7 +235,7 @@ class CertificateRenewer:
                 identity.check_valid(self._clock_unix_ms())
                 return await renew(address, identity)
             except Unauthenticated as error:
-                # No other manager will say otherwise: it expired, or the node was removed.
+                # The certificate has expired or the node was removed, so every other manager would refuse too.
                 self._trouble(error)
                 return None
             except OrchError as error:
@@ -242,7 +243,7 @@ class CertificateRenewer:
         return None
 
     def _trouble(self, error: OrchError) -> None:
-        """Told once for each new reason, as it may go on for days."""
+        """Records a failure. Logs it only when the reason changes, because failures may continue for days."""
         if str(error) != self.problem:
             log.error("certificate.not_renewed", why=error)
         self.problem = str(error)

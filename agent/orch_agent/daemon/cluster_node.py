@@ -1,7 +1,7 @@
-"""Everything that a node runs while it is in a cluster: keeper, agent, its certificate's renewal, perhaps a manager.
+"""Runs the parts of a cluster member: the keeper, the agent, certificate renewal and, on managers, the manager.
 
-The certificate says what the node is. When a renewed one says something else, the manager process is started or ended;
-the agent, and what it runs, goes on.
+The certificate determines the node's role. When a renewal changes the role, the manager process is started or stopped.
+The agent and its tasks are not affected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ KEEPER_CHECK_S = 1.0
 LEAVE_WAIT_S = 30.0
 READY_WAIT_S = 20.0
 READY_POLL_S = 0.01
-#: The new certificate of a manager that was demoted comes within this time, when the cluster is well.
+#: In a healthy cluster, a demoted manager receives its new certificate within this time.
 DEMOTION_WAIT_S = 30.0
 _ROLES = {
     specs.NODE_ROLE_MANAGER: CertificateRole.MANAGER,
@@ -50,7 +50,7 @@ _ROLES = {
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
-    """What the daemon was started with, as far as members need it."""
+    """The daemon options that a cluster member needs."""
 
     hostname: str
     cgroup_parent: str
@@ -62,15 +62,15 @@ class NodeOptions:
 
 
 class ClusterNode:
-    """A node in a cluster.
+    """A node that is a member of a cluster.
 
     Args:
-        membership: its place there.
-        identities: its certificate on disk.
-        places: its folders and sockets.
-        options: of the daemon.
-        state: where the membership is kept.
-        group: owns what is started.
+        membership: the node's cluster membership.
+        identities: stores the node's certificate.
+        places: the node's directories and sockets.
+        options: the daemon's options.
+        state: stores the membership.
+        group: owns the background tasks.
     """
 
     def __init__(
@@ -99,27 +99,27 @@ class ClusterNode:
 
     @property
     def identity(self) -> Identity:
-        """The node's certificate in force."""
+        """The node's current identity."""
         return self._certificates.source.current()
 
     @property
     def is_manager(self) -> bool:
-        """Whether the certificate says so."""
+        """Whether the certificate grants the manager role."""
         return self.identity.role is CertificateRole.MANAGER
 
     @property
     def has_expired(self) -> bool:
-        """Whether the certificate is past its end: nobody speaks to this node any more."""
+        """Whether the certificate has expired, in which case other nodes reject this one."""
         return self.certificate_ends_unix_ms <= time.time_ns() // 1_000_000
 
     @property
     def certificate_ends_unix_ms(self) -> int:
-        """When the certificate ends."""
+        """The expiry time of the certificate."""
         return self.identity.facts.not_after_unix_ms
 
     @property
     def manager_socket(self) -> Path:
-        """Where the host's command line reaches the manager."""
+        """The socket through which the local CLI reaches the manager."""
         return self._places.manager_socket
 
     @property
@@ -129,14 +129,14 @@ class ClusterNode:
             return False
         return not _is_listening(self.manager_socket)
 
-    # ---- life --------------------------------------------------------------------------------------
+    # ---- life cycle --------------------------------------------------------------------------------
 
     async def start(self, beginning: ManagerStartup) -> None:
-        """Starts everything; returns before any of it is connected."""
+        """Starts all components without waiting for them to connect."""
         for folder in (self._places.runtime_root, self._places.network_root):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self.is_manager:
-            # First, as it takes longest; the agent tries until it is there.
+            # The manager is the slowest to start. The agent retries until it is up.
             self._start_manager(beginning)
         await asyncio.to_thread(replace_outdated_network_processes, self._places.network_root)
         await self._start_keeper()
@@ -147,13 +147,13 @@ class ClusterNode:
         ]
 
     async def until_connected(self, what: str) -> None:
-        """Waits for the session with the leader.
+        """Waits for a session with the leader.
 
         Args:
-            what: was done, in the words of an error: "the cluster was made, but ...".
+            what: the first part of the error message, such as "the cluster was created, but ...".
 
         Raises:
-            Unavailable: it did not come about in time.
+            Unavailable: no session was established in time.
         """
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
         seen = False
@@ -162,8 +162,8 @@ class ClusterNode:
             if failure or asyncio.get_running_loop().time() > deadline:
                 raise Unavailable(
                     what,
-                    failure or self.agent.last_error or f"nothing was heard of a manager in {READY_WAIT_S:g} s",
-                    "look at orchd's log, and at orch node info in a moment",
+                    failure or self.agent.last_error or f"no manager responded within {READY_WAIT_S:g} s",
+                    "check orchd's log, and run orch node info in a moment",
                 )
             if not seen and self.is_manager and _is_listening(self.manager_socket):
                 seen = True
@@ -173,23 +173,23 @@ class ClusterNode:
             self.manager.has_begun()
 
     async def until_manager_serves(self, what: str) -> None:
-        """Waits until the manager process listens.
+        """Waits until the manager process accepts connections.
 
         Raises:
-            Unavailable: it does not in time, or refused to run.
+            Unavailable: the manager failed or did not start in time.
         """
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
         while not (self.manager is not None and self.manager.running and _is_listening(self.manager_socket)):
-            failure = self.manager.why_not_running if self.manager is not None else "this node is no manager any more"
+            failure = self.manager.why_not_running if self.manager is not None else "this node is no longer a manager"
             if failure or asyncio.get_running_loop().time() > deadline:
-                why = failure or f"it did not come up in {READY_WAIT_S:g} s"
-                raise Unavailable(what, why, "look at orchd's log, and at orch node info")
+                why = failure or f"the manager did not start within {READY_WAIT_S:g} s"
+                raise Unavailable(what, why, "check orchd's log and orch node info")
             await asyncio.sleep(READY_POLL_S)
         self.manager.has_begun()
         self.agent.turn_to_managers_now()
 
     def may_rejoin(self, token: str) -> bool:
-        """Whether the node may join without leaving first.
+        """Returns whether the node may join without leaving first.
 
         It may if its certificate has expired, or if it is a worker without a session and the token is for its own
         cluster, as after a restore at another address.
@@ -201,7 +201,7 @@ class ClusterNode:
         return parse_token(token).root_digest in digests(self.identity.roots_pem)
 
     async def ceases_to_be_manager(self) -> bool:
-        """Whether this node is no manager any more, or not in a moment: its new certificate may be on its way."""
+        """Waits for a pending demotion to take effect, and returns whether the node is now a worker."""
         deadline = asyncio.get_running_loop().time() + DEMOTION_WAIT_S
         while True:
             if not self.is_manager or asyncio.get_running_loop().time() > deadline:
@@ -209,7 +209,7 @@ class ClusterNode:
             await asyncio.sleep(READY_POLL_S)
 
     async def stop(self) -> None:
-        """Ends agent and manager; containers and their keeper stay as they are."""
+        """Stops the agent and the manager. Containers and the keeper keep running."""
         lives, self._lives = self._lives, []
         for life in reversed(lives):
             life.cancel()
@@ -221,12 +221,12 @@ class ClusterNode:
         await self._channels.close()
 
     async def shut_down(self) -> None:
-        """Stops all tasks because the host shuts down, and then the manager, which hands over leadership."""
+        """Prepares for a host shutdown: stops all tasks and then the manager, which hands over leadership."""
         await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_SHUTDOWN)
         await self.stop()
 
     async def take_down(self) -> list[str]:
-        """Ends tasks, network, runtime and manager, and removes what they kept, but volumes and images."""
+        """Stops the tasks, network, runtime and manager, and removes their state except volumes and images."""
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
@@ -236,10 +236,10 @@ class ClusterNode:
             await asyncio.to_thread(shutil.rmtree, self._places.run_dir / folder, ignore_errors=True)
         return notes
 
-    # ---- what the leader says ----------------------------------------------------------------------
+    # ---- updates from the leader -------------------------------------------------------------------
 
     def node_changed(self, node: objects.Node) -> None:
-        """The leader changed this node's object: a wanted role that the certificate does not have asks for another."""
+        """Renews the certificate if the node's role has changed or the leader requests rotation."""
         wanted = _ROLES.get(node.role or node.spec.desired_role)
         if wanted is not None and wanted is not self.identity.role:
             log.info("role.changes", wanted=wanted, now=self.identity.role)
@@ -248,12 +248,12 @@ class ClusterNode:
             self._certificates.renew_now()
 
     def managers_changed(self, addresses: tuple[str, ...]) -> None:
-        """The managers to turn to after a restart."""
+        """Saves the manager addresses for use after a restart."""
         self.membership = replace(self.membership, managers=addresses)
         self._state.save(self.membership)
 
     async def _renewed(self, identity: Identity) -> None:
-        """A new certificate: the manager process follows its role."""
+        """Starts or stops the manager process to match the role in a new certificate."""
         async with self._role_change:
             if identity.role is CertificateRole.MANAGER and self.manager is None:
                 log.info("promoted", node=self.membership.node_id)
@@ -278,7 +278,7 @@ class ClusterNode:
         )
         others = [address for address in self.membership.managers if address != self.membership.advertise_address]
         if beginning == ManagerStartup() and others:
-            # A manager that died before it had joined joins now; one that has state ignores this.
+            # Retry the join in case the manager crashed before completing it. A manager with state ignores this.
             beginning = ManagerStartup(join=others[0])
         self.manager = ManagerChild(settings, beginning, self._group)
 
@@ -298,16 +298,16 @@ class ClusterNode:
             )
 
     async def _watch_keeper(self) -> None:
-        """Starts the keeper again if it dies, which nothing but a defect or an operator can bring about."""
+        """Restarts the keeper if it dies, which only a bug or an operator can cause."""
         while True:
             await asyncio.sleep(KEEPER_CHECK_S)
             if keeper_runs(str(self._places.runtime_root)):
                 continue
-            log.error("keeper.died", why="nobody knows", then="containers run on; it is started again")
+            log.error("keeper.died", why="unknown", then="restarting it; containers keep running")
             await self._start_keeper()
 
     async def _start_keeper(self) -> None:
-        """A failure does not end the daemon: its manager keeps serving, and the node reports itself unhealthy."""
+        """Starts the keeper. On failure the manager keeps serving and the node reports itself unhealthy."""
         try:
             await asyncio.to_thread(self._ensure_keeper)
         except (RuntimeFailure, KernelError, OSError, subprocess.SubprocessError) as error:
@@ -315,6 +315,6 @@ class ClusterNode:
 
 
 def _is_listening(path: Path) -> bool:
-    """Whether a Unix socket accepts connections. Its file proves nothing: a killed process leaves it behind."""
+    """Returns whether a Unix socket accepts connections. The file alone may be left over from a killed process."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         return probe.connect_ex(str(path)) == 0

@@ -1,4 +1,4 @@
-"""How a manager gives up its part before its node leaves the cluster."""
+"""Demotes a manager before its node leaves the cluster."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ _POLL_S: Final = 0.1
 
 
 async def step_down(socket: Path, membership: NodeMembership, *, force: bool) -> list[str]:
-    """Has the cluster take this manager out of its midst; waits until that is done.
+    """Asks the cluster to demote this manager and waits until it has done so.
 
     Args:
-        socket: of this node's manager.
-        membership: of this node.
-        force: leave although the cluster is lost with it, or cannot be asked.
+        socket: the local manager's socket.
+        membership: this node's membership.
+        force: leave even if that destroys the cluster or the other managers are unreachable.
 
     Returns:
-        notes for people.
+        Notes for the user.
 
     Raises:
-        FailedPrecondition: the others could not go on without it, or it is the last.
-        Unavailable: it was not done in time.
+        FailedPrecondition: this is the last manager, or the others would lose quorum.
+        Unavailable: the demotion did not complete in time.
     """
     try:
         async with asyncio.timeout(_WAIT_S), unix_channel(socket) as channel:
@@ -46,11 +46,11 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool) ->
                 info = await stub.ClusterInfo(control.ClusterInfoRequest(), timeout=_CALL_TIMEOUT_S)
             if len(info.members) <= 1:
                 if force:
-                    return ["this was the last manager: stacks, secrets and configs are gone, volumes stay"]
+                    return ["this was the last manager: stacks, secrets and configs were deleted; volumes were kept"]
                 raise FailedPrecondition(
                     "cannot leave",
-                    "this node is the last manager: all stacks, secrets and configs would be lost (volumes stay)",
-                    "if that is wanted, repeat with --force",
+                    "this node is the last manager: all stacks, secrets and configs would be lost (volumes are kept)",
+                    "to leave anyway, use --force",
                 )
             await _demote(stub, membership.node_id)
             await _until_demoted(stub, membership.node_id)
@@ -58,12 +58,19 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool) ->
         if isinstance(error, FailedPrecondition) and not force:
             raise
         if not force:
-            why = str(error) or f"the cluster did not do it within {_WAIT_S:g} s"
+            why = str(error) or f"the cluster did not demote this node within {_WAIT_S:g} s"
             raise Unavailable(
-                "cannot leave", why, "look at orch cluster info; --force leaves without the others' consent"
+                "cannot leave",
+                why,
+                "check orch cluster info, or use --force to leave without notifying the other managers",
             ) from error
         log.warning("leaving.forced", why=error)
-        return [f"the other managers were not told ({error}): remove this node there with orch node rm --force"]
+        return [
+            (
+                f"the other managers were not notified ({error}): remove this node on one of them with orch node rm "
+                "--force"
+            )
+        ]
     return []
 
 
@@ -86,7 +93,7 @@ async def _demote(stub: ControlAsyncStub, node_id: str) -> None:
 
 
 async def _until_demoted(stub: ControlAsyncStub, node_id: str) -> None:
-    """Waits until the leader has taken this node out of the managers; what it says of it may end before that."""
+    """Waits until the leader has demoted this node, or until the local manager exits as a result."""
     while True:
         try:
             with rpc_errors("leave the cluster"):
@@ -94,7 +101,7 @@ async def _until_demoted(stub: ControlAsyncStub, node_id: str) -> None:
                     control.GetRequest(kind=types.OBJECT_KIND_NODE, reference=node_id), timeout=_CALL_TIMEOUT_S
                 )
         except Unavailable:
-            return  # the manager has ended: it was told that it is no member any more
+            return  # The manager exited because it was removed from the Raft group.
         if found.object.node.role == specs.NODE_ROLE_WORKER:
             return
         await asyncio.sleep(_POLL_S)

@@ -1,4 +1,4 @@
-"""The manager process of this node, as its daemon sees it: how it is started, and what its end means."""
+"""Starts and supervises the node's manager process, and interprets its exit status."""
 
 from __future__ import annotations
 
@@ -11,49 +11,49 @@ from typing import Final
 from orch_agent.host.processes import ChildProcess, python_module
 
 EXIT_STATE_UNUSABLE: Final = 3
-#: Its state is sealed and it was given no key that opens it.
+#: The manager's state is encrypted and no valid unlock key was provided.
 EXIT_LOCKED: Final = 4
-#: It is no member any more: the cluster removed it.
+#: The manager was removed from the cluster.
 EXIT_REMOVED: Final = 5
-#: Deaths of a process that was just started after which those who wait for it are told.
+#: The number of crashes during startup after which callers stop waiting for the manager.
 MOST_EARLY_DEATHS: Final = 4
 _UNLOCK_KEY_FILE: Final = "unlock.key"
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerSettings:
-    """What does not change between two starts."""
+    """The manager options that stay the same across restarts."""
 
-    #: The node's state; the manager's own is below it, and the identity.
+    #: The node's state directory, which contains the manager's state and the identity.
     state_dir: Path
-    #: Where its socket stands, on a tmpfs.
+    #: The tmpfs directory for the manager's socket.
     run_dir: Path
-    #: This node.
+    #: This node's ID.
     node_id: str
-    #: ``host:port`` where it listens for managers, agents and people.
+    #: The ``host:port`` on which the manager accepts managers, agents and clients.
     listen_address: str
-    #: ``host:port`` where those reach it.
+    #: The ``host:port`` at which they reach it.
     advertise_address: str
-    #: Where /metrics is served; empty: nowhere.
+    #: The address for /metrics. Empty disables the endpoint.
     metrics_address: str
-    #: Of its log.
+    #: The manager's log level.
     log_level: str
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerStartup:
-    """How a manager without state comes by it; the default is for one that has some."""
+    """Specifies how a manager obtains its initial state. The defaults suit a manager that already has state."""
 
-    #: File with the first objects of a new cluster.
+    #: A file with the initial objects of a new cluster.
     bootstrap: Path | None = None
-    #: ``host:port`` of a manager of the cluster that it joins.
+    #: The ``host:port`` of a manager in the cluster to join.
     join: str = ""
-    #: The state that is there goes on as a cluster of one manager.
+    #: Whether to turn the existing state into a single-manager cluster.
     force_new_cluster: bool = False
 
 
 def manager_command(settings: ManagerSettings, beginning: ManagerStartup) -> list[str]:
-    """Command line of the manager process."""
+    """Returns the command line of the manager process."""
     command = python_module(
         "orch_manager",
         *("--state-dir", str(settings.state_dir / "manager")),
@@ -77,73 +77,74 @@ def manager_command(settings: ManagerSettings, beginning: ManagerStartup) -> lis
 
 
 class ManagerChild:
-    """Starts the manager, starts it again when it dies, and leaves it dead when it says that this would do harm."""
+    """Runs the manager and restarts it when it exits, unless the exit status forbids a restart."""
 
     def __init__(self, settings: ManagerSettings, beginning: ManagerStartup, group: asyncio.TaskGroup) -> None:
         self._settings = settings
         self._group = group
         self._beginning = beginning
-        #: It was to go on as the only manager, and has not come up as such yet: a locked one waits for its key first.
+        #: Whether recovery as the only manager is still pending. A locked manager must be unlocked first.
         self._goes_on_alone = False
         self._child = self._new_child()
         self._life = group.create_task(self._child.run(), name="manager-process")
 
     @property
     def running(self) -> bool:
-        """Whether the process runs."""
+        """Whether the process is running."""
         return self._child.pid is not None
 
     @property
     def locked(self) -> bool:
-        """Whether it waits for the unlock key."""
+        """Whether the manager is waiting for the unlock key."""
         return self._child.last_status == EXIT_LOCKED
 
     @property
     def failure(self) -> str:
-        """Why it was left dead; empty otherwise."""
+        """The reason why the manager is not being restarted, or an empty string."""
         if self.locked:
-            return "the cluster is locked: orch cluster unlock, with the key that `orch cluster lock` printed"
+            return "the cluster is locked: run orch cluster unlock with the key that `orch cluster lock` printed"
         if self._child.last_status == EXIT_REMOVED:
-            return "the cluster removed this manager: orch cluster leave --force, then join again"
+            return "the cluster removed this manager: run orch cluster leave --force, then join again"
         return self._child.failure
 
     @property
     def why_not_running(self) -> str:
-        """Why nobody should wait for it any longer: it was left dead, or dies again and again; empty otherwise."""
+        """The reason to stop waiting for the manager (a fatal exit or a crash loop), or an empty string."""
         if self.failure or self._child.restarts < MOST_EARLY_DEATHS:
             return self.failure
         status = self._child.last_status
         return (
-            f"the manager process ended {self._child.restarts} times, last with exit status {status}; its log says why"
+            f"the manager process exited {self._child.restarts} times, most recently with exit status "
+            f"{status}; see its log"
         )
 
     def has_begun(self) -> None:
-        """The manager has its state: from now on it is started without what the beginning needed."""
+        """Records that the manager has its state, so that later starts omit the startup options."""
         self._beginning = ManagerStartup()
         self._goes_on_alone = False
 
     async def unlock(self, key: str) -> None:
-        """Starts a locked manager with a key; the key stands in memory until the process has read it."""
+        """Restarts a locked manager with a key. The key stays on a tmpfs until the process has read it."""
         path = self._settings.run_dir / _UNLOCK_KEY_FILE
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as handle:
             handle.write(key)
         await self.restart()
 
     async def go_on_alone(self) -> None:
-        """Starts the process again as the only manager of its cluster."""
+        """Restarts the process as the cluster's only manager."""
         self._goes_on_alone = True
         await self.restart()
 
     async def restart(self) -> None:
-        """Stops the process and starts it again."""
+        """Restarts the process."""
         await self.stop()
         beginning = replace(self._beginning, force_new_cluster=self._goes_on_alone)
         self._child = self._new_child(beginning)
         self._life = self._group.create_task(self._child.run(), name="manager-process")
 
     async def stop(self) -> None:
-        """Stops the process for good."""
-        # Who asked before may have been cancelled meanwhile; asked twice, it would end without waiting for the process.
+        """Stops the process and does not restart it."""
+        # An earlier caller may have been cancelled. A second cancellation would abandon the wait for the process.
         if not self._life.cancelling():
             self._life.cancel()
         await asyncio.wait({self._life})

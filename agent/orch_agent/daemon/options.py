@@ -25,7 +25,7 @@ USERNS_VARIABLE = "ORCHD_USERNS"
 
 @dataclass(frozen=True, slots=True)
 class DaemonOptions:
-    """The command line's options."""
+    """The parsed command-line options."""
 
     state_dir: Path
     run_dir: Path
@@ -58,10 +58,10 @@ def _water_marks(text: str) -> WaterMarks | None:
 
 
 def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
-    """The policies of ``ORCHD_ALLOW``; --allow adds to them.
+    """Returns the policy rules in ``ORCHD_ALLOW``, which --allow extends.
 
     Raises:
-        SystemExit: a word is none.
+        SystemExit: a rule is not valid.
     """
     words = environment.get(ALLOW_VARIABLE, "").split()
     for word in words:
@@ -71,26 +71,35 @@ def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
 
 
 def read_options(arguments: list[str]) -> DaemonOptions:
-    """The options of a command line."""
-    parser = argparse.ArgumentParser(prog="orchd", description="The node daemon of orch.")
+    """Parses the command line."""
+    parser = argparse.ArgumentParser(prog="orchd", description="The orch node daemon.")
     parser.add_argument(
-        "--state-dir", type=Path, default=None, help="what outlives a reboot (/var/lib/orch; ~/.local/share/orch)"
+        "--state-dir",
+        type=Path,
+        default=None,
+        help="directory for persistent state (/var/lib/orch; ~/.local/share/orch)",
     )
     parser.add_argument(
-        "--run-dir", type=Path, default=None, help="sockets and records; a tmpfs (/run/orch; $XDG_RUNTIME_DIR/orch)"
+        "--run-dir",
+        type=Path,
+        default=None,
+        help="tmpfs directory for sockets and task records (/run/orch; $XDG_RUNTIME_DIR/orch)",
     )
     scope = ContainerScope(unit) if (unit := os.environ.get(SCOPE_VARIABLE)) else None
     parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
-    parser.add_argument("--cgroup-parent", help="cgroup below which containers are put")
+    parser.add_argument("--cgroup-parent", help="parent cgroup for containers")
     parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
     parser.add_argument("--metrics-address", default=f"127.0.0.1:{defaults.NODE_METRICS_PORT}")
     parser.add_argument("--manager-metrics-address", default=f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}")
     parser.add_argument(
-        "--advertise-address", default="", metavar="HOST[:PORT]", help="where other nodes reach this one"
+        "--advertise-address", default="", metavar="HOST[:PORT]", help="address at which other nodes reach this one"
     )
     listen = f"0.0.0.0:{defaults.MANAGER_PORT}"
     parser.add_argument(
-        "--listen-address", default=listen, metavar="HOST[:PORT]", help="where this node listens as a manager"
+        "--listen-address",
+        default=listen,
+        metavar="HOST[:PORT]",
+        help="address to listen on when this node is a manager",
     )
     parser.add_argument(
         "--allow",
@@ -121,11 +130,13 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         type=_water_marks,
         default=WaterMarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
         metavar="HIGH,LOW",
-        help="remove images that nothing wants when their disk is fuller than HIGH per cent, until it is at LOW; or "
-        f"'off' (default {defaults.IMAGE_GC_HIGH_PERCENT},{defaults.IMAGE_GC_LOW_PERCENT})",
+        help=(
+            "remove unused images when disk usage exceeds HIGH per cent, until it falls to LOW; or 'off' "
+            f"(default {defaults.IMAGE_GC_HIGH_PERCENT},{defaults.IMAGE_GC_LOW_PERCENT})"
+        ),
     )
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
-    # How the half outside of the namespaces tells the one inside that it is there.
+    # Internal: the rootless parent process passes this to the orchd inside the namespaces.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
     values = vars(parser.parse_args(arguments))
     try:

@@ -1,7 +1,7 @@
-"""Turns a backup into the state of a manager that was not started yet.
+"""Restores a manager's state from a backup before the manager starts.
 
-What a backup holds is the manager's business: its own program reads it, in a process of its own, and writes the state,
-and a certificate signed by the cluster's root, which is in the backup too.
+Only the manager package knows the backup format, so a separate process reads it. That process writes the state and
+issues a node certificate from the root CA in the backup.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ _WAIT_S: Final = 120.0
 
 
 async def restore_state(backup: Path, state_dir: Path, addresses: NodeAddresses) -> NodeMembership:
-    """Founds a cluster of one manager from a backup.
+    """Creates the state of a single-manager cluster from a backup.
 
     Args:
-        backup: the file.
-        state_dir: of the node, which is in no cluster.
-        addresses: of the node.
+        backup: the backup file.
+        state_dir: the state directory of this node, which must not be in a cluster.
+        addresses: this node's addresses.
 
     Returns:
-        the node's place in the cluster: it takes the place of the manager that made the backup.
+        The node's membership. The node replaces the manager that created the backup.
 
     Raises:
-        InvalidArgument: it is no backup, or a damaged one; nothing is left of the attempt.
+        InvalidArgument: the file is not a backup or is damaged. Any partial state is removed.
     """
     command = python_module(
         "orch_manager.restore",
@@ -53,7 +53,9 @@ async def restore_state(backup: Path, state_dir: Path, addresses: NodeAddresses)
         raise
     if process.returncode != 0:
         await asyncio.to_thread(shutil.rmtree, state_dir / "manager", ignore_errors=True)
-        last = errors.decode(errors="replace").strip().splitlines()[-1:] or ["it said nothing"]
-        raise InvalidArgument("cannot restore the cluster", last[0], "name a whole file that orch cluster backup made")
+        last = errors.decode(errors="replace").strip().splitlines()[-1:] or ["no error output"]
+        raise InvalidArgument(
+            "cannot restore the cluster", last[0], "specify a complete file created by orch cluster backup"
+        )
     restored = json.loads(output)
     return addresses.membership(str(restored["node_id"]), str(restored["cluster_id"]))

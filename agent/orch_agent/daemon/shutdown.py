@@ -46,7 +46,7 @@ def is_host_shutting_down() -> bool:
 
 
 class NodeShutdown:
-    """Runs the steps that the module describes."""
+    """Drains the node, stops its tasks and closes its session."""
 
     def __init__(self, worker: Worker, session: SessionClient, reporter: StatusReporter, network: NetworkSync) -> None:
         self._worker = worker
@@ -55,14 +55,14 @@ class NodeShutdown:
         self._network = network
 
     async def run(self, reason: objects.NodeStopReason.ValueType, limit_s: float) -> list[str]:
-        """Stops all tasks and ends the session.
+        """Stops all tasks and closes the session.
 
         Args:
-            reason: what the leader is told.
+            reason: the reason to report to the leader.
             limit_s: the longest wait for the tasks, in seconds, even if their grace periods are longer.
 
         Returns:
-            a note for each task that did not stop in time.
+            A note for each task that did not stop in time.
         """
         log.info("node.stopping", reason=objects.NodeStopReason.Name(reason).rpartition("_")[2].lower())
         # Requests that this node is forwarding to other nodes need its network for a moment longer.

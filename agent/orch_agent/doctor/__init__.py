@@ -1,1 +1,1 @@
-"""What a node contributes to `orch doctor network`: it probes others, answers them, looks at itself."""
+"""The node side of `orch doctor network`: probes other nodes, responds to their probes and runs local checks."""

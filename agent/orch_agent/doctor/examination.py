@@ -1,7 +1,7 @@
-"""A node's part in an examination of the network, step by step.
+"""Runs this node's steps of a network examination.
 
-For the time of an examination the node has a network of its own beside those of its tasks, made by the same process in
-the same way, with one task that nothing runs in: what gets through there gets through between tasks.
+During an examination the node has a temporary overlay network with one empty task. The network process creates it like
+any other network, so its results also hold for real tasks.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from orch_proto import node_pb2 as calls
 from orch_rpc.addresses import Address, parse_address
 
 log = logs.get("doctor")
-#: How long after its last step an examination that nobody ends is ended.
+#: An examination is closed automatically after this time if the client abandons it.
 _ABANDONED_S: Final = 20.0
 _CONNECT_S: Final = 1.0
 
 
 @dataclass(slots=True)
 class _Open:
-    """An examination that this node takes part in."""
+    """An examination in progress."""
 
     id: str
     namespace: Path
@@ -48,14 +48,14 @@ class _Open:
 
 
 class NetworkDoctor:
-    """Takes part in examinations, one at a time.
+    """Takes part in one examination at a time.
 
     Args:
         link: the connection to the network process.
-        here: gives what this node is to others.
-        held: gives what is assigned to it.
-        attached: gives the ids of its tasks that have a network.
-        namespaces: where the network process mounts them.
+        here: returns this node's data-path settings.
+        held: returns the node's assignments.
+        attached: returns the IDs of the tasks that are attached to a network.
+        namespaces: the directory in which the network process mounts network namespaces.
     """
 
     def __init__(
@@ -81,17 +81,17 @@ class NetworkDoctor:
 
     @property
     def task_ids(self) -> list[str]:
-        """The task that stands for this node in an examination, while there is one."""
+        """The ID of the examination's placeholder task while one is in progress."""
         return [plan.NAME] if self._open is not None or self._turn.locked() else []
 
     async def examine(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        """Does one step.
+        """Runs one step of an examination.
 
         Raises:
-            AgentError: another examination is under way, or this one is not.
+            AgentError: another examination is in progress, or the request is not supported.
         """
         if len(call.nodes) > plan.MAX_NODES:
-            raise AgentError(f"an examination of {len(call.nodes)} nodes; {plan.MAX_NODES} are possible at most")
+            raise AgentError(f"cannot examine {len(call.nodes)} nodes; the limit is {plan.MAX_NODES}")
         arrived_ms = time.time_ns() // 1_000_000
         async with self._turn:
             match call.step:
@@ -104,7 +104,7 @@ class NetworkDoctor:
                         await self._end()
                     return calls.NetworkExamineResult(clock_unix_ms=arrived_ms)
                 case step:
-                    raise AgentError(f"this node does not know step {step} of an examination; upgrade it")
+                    raise AgentError(f"this node does not support examination step {step}; upgrade it")
 
     # ---- open and close ------------------------------------------------------------------------------
 
@@ -124,11 +124,11 @@ class NetworkDoctor:
         return result
 
     async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
-        """Makes the network, with this node's task in it, and answers there."""
+        """Creates the temporary network, attaches the placeholder task and starts responding to probes."""
         position = _position(call, self._here.node_id)
         if self._open is not None or position is None or not self._here.data_path_address:
             return []
-        # As large as the interface allows: what passes on each way is measured, and not taken from what is known.
+        # Use the interface's full MTU, so that each path is measured instead of assumed.
         here = replace(self._here, mtu=overlay_mtu(self._here.data_path_address))
         network = network_wanted(plan.network(call.data_path_port), here)
         assert network is not None
@@ -144,10 +144,10 @@ class NetworkDoctor:
             responder = await Responder.start(*await run_inside(namespace, listening_sockets))
         except (LinkLost, LinkRefused, KernelError, OSError) as error:
             await self._remove()
-            advice = "look into the log of orchd on that node"
+            advice = "check orchd's log on that node"
             return [
                 calls.NodeFinding(
-                    subject="overlay", what="the node cannot make an overlay network", why=str(error), advice=advice
+                    subject="overlay", what="the node cannot create an overlay network", why=str(error), advice=advice
                 )
             ]
         self._open = _Open(call.examination_id, namespace, network.mtu, responder, self._end_later())
@@ -172,12 +172,12 @@ class NetworkDoctor:
             await self._remove()
 
     async def _remove(self) -> None:
-        """Removes what this or an earlier orchd made for an examination; with the network process away, later."""
+        """Removes the temporary network, even one from an earlier orchd. On failure, reconciliation removes it."""
         with suppress(LinkLost, LinkRefused):
             await self._link.call(protocol.OP_DETACH, {"task_id": plan.NAME}, timeout_s=2)
             await self._link.call(protocol.OP_NETWORK_REMOVE, {"id": plan.NAME}, timeout_s=2)
 
-    # ---- the node itself -----------------------------------------------------------------------------
+    # ---- local checks --------------------------------------------------------------------------------
 
     async def _names(self) -> list[calls.NodeFinding]:
         wanted = own.lookups(self._held(), self._here, self._attached(), self._namespaces)
@@ -208,7 +208,7 @@ class NetworkDoctor:
             ),
             self._closed_ports([node for node in by_address.values() if node.answers and node.manager_address]),
         )
-        # Networks follow what passes on the way to other nodes, so no task sends more than that.
+        # Networks adapt their MTU to the path, so no task sends larger packets than this.
         passing = {
             address: mtus.get(node.data_path_address, 0) - overhead_bytes(own_address)
             for address, node in by_address.items()
@@ -234,11 +234,11 @@ class NetworkDoctor:
         return result
 
     async def _probe_overlay(self, passing: Mapping[str, int]) -> tuple[set[str], set[str], set[str]]:
-        """The addresses that a small packet, the largest packet, and a stream reach.
+        """Returns the addresses reached by a small packet, by a full-size packet and by a TCP stream.
 
         Args:
-            passing: what is known to pass on the way to each address, in bytes; where that is next to nothing, the
-                host answers no large pings, and what the interface takes is tried.
+            passing: the measured path MTU for each address, in bytes. A tiny value means that the host ignores large
+                pings, so the interface's MTU is tried instead.
         """
         if self._open is None:
             return set(), set(), set()
@@ -255,7 +255,7 @@ class NetworkDoctor:
         return await run_inside(self._open.namespace, probe)
 
     async def _forwarded(self, answering: Collection[str]) -> set[str]:
-        """The nodes' own addresses that a task of this node reaches, of those that the node itself reaches."""
+        """Returns which of the reachable node addresses can also be reached from inside a task."""
         if self._open is None or not answering:
             return set()
         sent = [Packet(address, SMALL_BYTES) for address in answering]
@@ -266,7 +266,7 @@ class NetworkDoctor:
 
     @staticmethod
     async def _closed_ports(managers: list[calls.ExaminedNode]) -> dict[str, list[int]]:
-        """The ports of managers that take no connection, by node id: that for members, and that for joining."""
+        """Returns the manager and join ports that do not accept connections, by node ID."""
 
         async def closed(address: Address) -> list[int]:
             try:
@@ -288,7 +288,7 @@ class NetworkDoctor:
 
 
 def _another() -> AgentError:
-    return AgentError("another examination of the network is under way; repeat this one in some seconds")
+    return AgentError("another examination of the network is in progress; try again in a few seconds")
 
 
 def _position(call: calls.NetworkExamineCall, node_id: str) -> int | None:

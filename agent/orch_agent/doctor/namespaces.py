@@ -1,4 +1,4 @@
-"""Work in the network namespace of a task, in a thread of its own: entering one concerns the calling thread alone."""
+"""Runs a function in a task's network namespace. It uses a dedicated thread, because setns affects one thread."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ T = TypeVar("T")
 
 
 async def run_inside(namespace: Path, work: Callable[[], T]) -> T:
-    """Runs ``work`` in the namespace mounted at a path; sockets and threads that it makes belong there too.
+    """Runs ``work`` in the namespace mounted at a path. Sockets and threads that it creates inherit the namespace.
 
     Raises:
-        OSError, KernelError: the namespace is not there.
+        OSError, KernelError: the namespace does not exist.
     """
 
     def enter_and_work() -> T:
@@ -25,7 +25,7 @@ async def run_inside(namespace: Path, work: Callable[[], T]) -> T:
             setns(handle.fileno(), CLONE_NEWNET)
         return work()
 
-    # The thread ends with the work, so that nobody else's work ever gets into the namespace.
+    # The thread is never reused, so unrelated work cannot end up in the namespace.
     thread = ThreadPoolExecutor(1, "namespace")
     try:
         return await asyncio.get_running_loop().run_in_executor(thread, enter_and_work)

@@ -1,4 +1,4 @@
-"""What a node finds wrong with itself: its interface, its resolvers, the names that its tasks look up, its firewall."""
+"""Checks the node's own interface, resolvers, service name resolution and firewall."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import node_pb2 as calls
 
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
-#: Exists nowhere, so that a resolver answers by itself (RFC 6761).
+#: A name that cannot exist, so a resolver responds without forwarding the query (RFC 6761).
 _NO_NAME: Final = "orch-doctor.invalid"
-#: Networks in which a name is looked up.
+#: The maximum number of networks in which name resolution is tested.
 _LOOKUPS: Final = 16
 
 
@@ -37,7 +37,7 @@ class Lookup:
 
 
 async def complaints_about_resolvers() -> list[calls.NodeFinding]:
-    """Those of the node's name servers that say nothing; a problem when none answers, else a note."""
+    """Queries the node's name servers and reports those that do not respond."""
     try:
         servers = parse_resolv_conf(_RESOLV_CONF.read_text(encoding="utf-8", errors="replace"))
     except OSError:
@@ -47,14 +47,14 @@ async def complaints_about_resolvers() -> list[calls.NodeFinding]:
 
 
 def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
-    """What it means that these name servers answer, or do not. Pure."""
+    """Reports a problem if all name servers are unresponsive, and a note if only some are or none is configured."""
     silent = [server for server, answers in answering.items() if not answers]
     if not answering:
         return [
             calls.NodeFinding(
                 subject="resolver",
-                what="tasks resolve no names outside of the cluster",
-                why=f"{_RESOLV_CONF} names no IPv4 name server",
+                what="tasks cannot resolve names outside the cluster",
+                why=f"{_RESOLV_CONF} lists no IPv4 name server",
                 advice="add a line such as: nameserver 192.0.2.53",
                 note=True,
             )
@@ -66,16 +66,18 @@ def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeFinding
     return [
         calls.NodeFinding(
             subject="resolver",
-            what="tasks resolve no names outside of the cluster" if every else "names outside of the cluster come late",
-            why=f"{' and '.join(silent)} of {_RESOLV_CONF} {verb} not answer at port 53",
-            advice="name a server that answers, or let the node reach it",
+            what="tasks cannot resolve names outside the cluster"
+            if every
+            else "names outside the cluster resolve slowly",
+            why=f"{' and '.join(silent)} in {_RESOLV_CONF} {verb} not respond on port 53",
+            advice="configure a working name server, or allow the node to reach this one",
             note=not every,
         )
     ]
 
 
 def lookups(held: Holdings, here: Here, attached: Collection[str], namespaces: Path) -> list[Lookup]:
-    """For each network with a task here, one such task and the name of a service with an address there."""
+    """Picks one local task and one service name to resolve for each network that has both."""
     names: dict[str, str] = {}
     for service in held.services.values():
         for network_id, known in services_on_networks(service, here, ()).items():
@@ -93,21 +95,23 @@ def lookups(held: Holdings, here: Here, attached: Collection[str], namespaces: P
 
 
 async def complaints_about_names(wanted: Iterable[Lookup]) -> list[calls.NodeFinding]:
-    """The names that tasks of this node cannot resolve."""
+    """Reports the names that this node's tasks cannot resolve."""
     found = await asyncio.gather(*map(_fails, wanted))
     return [
         calls.NodeFinding(
             subject="names",
             what=f"tasks in network {lookup.network} cannot resolve {lookup.name}",
-            why=f"{limits.DNS_ADDRESS} does not answer them" if answer is None else "its answer has no address",
-            advice="wait half a minute for a repair and repeat; then look into the log of orchd on that node",
+            why=f"{limits.DNS_ADDRESS} does not respond" if answer is None else "the response contains no address",
+            advice=(
+                "wait 30 seconds for an automatic repair and try again; if it persists, check orchd's log on that node"
+            ),
         )
         for lookup, answer in filter(None, found)
     ]
 
 
 async def _fails(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None:
-    # A task that ended meanwhile has no namespace.
+    # The task may have exited and lost its namespace.
     with suppress(OSError, KernelError):
         answer = await run_inside(lookup.namespace, lambda: probe_packets.resolve(limits.DNS_ADDRESS, lookup.name))
         if answer is None or answer[1] == 0:
@@ -118,13 +122,13 @@ async def _fails(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None
 def complaints_about_sizes(
     held: Holdings, here: Here, passing_bytes: int, interface_bytes: int
 ) -> list[calls.NodeFinding]:
-    """Networks that cannot follow what the ways to other nodes carry: somebody has set their MTU, or IPv6 needs more.
+    """Reports networks that cannot adapt to the path MTU because their MTU is fixed or IPv6 needs more.
 
     Args:
-        held: what is assigned to this node.
+        held: the node's assignments.
         here: this node.
-        passing_bytes: the largest packet that arrives at all other nodes.
-        interface_bytes: the largest that the interface here takes. What exceeds that alone is split, and arrives.
+        passing_bytes: the largest packet that reaches all other nodes.
+        interface_bytes: the local interface's MTU. Packets that exceed only this limit are fragmented and arrive.
     """
     found: list[calls.NodeFinding] = []
     if passing_bytes >= interface_bytes:
@@ -138,12 +142,12 @@ def complaints_about_sizes(
         if max(network.spec.mtu, needed) <= fits:
             continue
         if needed > fits:
-            why = f"IPv6 needs {needed} bytes, and the way to other nodes has room for {fits}"
-            advice = f"have the way carry {needed + overhead} bytes, or make the network without IPv6"
+            why = f"IPv6 needs {needed} bytes, but the path to other nodes carries only {fits}"
+            advice = f"raise the path MTU to {needed + overhead} bytes, or create the network without IPv6"
         else:
-            why = f"its mtu is set to {network.spec.mtu}, and the way to other nodes has room for {fits}"
-            advice = f"make the network with mtu={fits}, or without an mtu: then it follows the way"
-        what = f"large packets of tasks in network {network.spec.annotations.name} get lost"
+            why = f"its mtu is set to {network.spec.mtu}, but the path to other nodes carries only {fits}"
+            advice = f"create the network with mtu={fits}, or omit mtu so that it adapts to the path"
+        what = f"large packets between tasks in network {network.spec.annotations.name} are dropped"
         found.append(calls.NodeFinding(subject="size", what=what, why=why, advice=advice))
     return found
 
@@ -151,12 +155,12 @@ def complaints_about_sizes(
 def complaints_of_network_process(
     status: Mapping[str, Any], nodes: Iterable[calls.ExaminedNode], data_path_port: int
 ) -> list[calls.NodeFinding]:
-    """What the network process knows: other firewalls, whether they do harm or not; nodes that it encrypts for in vain.
+    """Reports the network process's findings: other firewalls, warnings and unresponsive encryption peers.
 
     Args:
-        status: its answer.
-        nodes: those that are examined; of one that does not answer its manager nothing else is expected.
-        data_path_port: the cluster's.
+        status: the network process's status response.
+        nodes: the examined nodes. Those that do not respond to their manager are ignored.
+        data_path_port: the cluster's data-path port.
     """
     names = {node.data_path_address: node.hostname for node in nodes if node.answers}
     _, port = data_path_ports(data_path_port)
@@ -166,8 +170,8 @@ def complaints_of_network_process(
         *(
             calls.NodeFinding(
                 subject="encryption",
-                what=f"its tasks do not reach those on {names[address]} in encrypted networks",
-                why=f"no encrypted packet is answered: something drops UDP port {port}",
+                what=f"its tasks cannot reach tasks on {names[address]} over encrypted networks",
+                why=f"encrypted packets get no reply: UDP port {port} is blocked",
                 advice=f"open {port}/udp between all nodes",
             )
             for address in status["silent_nodes"]
@@ -182,7 +186,7 @@ def _note(subject: str, sentence: str) -> calls.NodeFinding:
 
 
 def driver_of(interface: str) -> str:
-    """The name of the driver of a network card; empty for an interface without one."""
+    """Returns the name of an interface's driver, or an empty string if it has none."""
     with suppress(OSError):
         return (Path("/sys/class/net") / interface / "device" / "driver").readlink().name
     return ""

@@ -1,4 +1,4 @@
-"""Who probes whom, and under which addresses, in the network that an examination makes for itself. Pure."""
+"""Plans an examination's temporary network: each node's address and which nodes it probes. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
-#: Id of the network, of its service, and of the task that stands for the node in it.
+#: The ID of the network, its service and the node's placeholder task.
 NAME: Final = "orch-doctor"
-#: For tests of networks (RFC 2544): nobody's own, and seen by nothing but the network itself.
+#: Reserved for network tests (RFC 2544). The addresses are visible only inside the temporary network.
 SUBNET: Final = IPv4Network("198.18.0.0/16")
 GATEWAY: Final = SUBNET[1]
 VIRTUAL_ADDRESS: Final = SUBNET[2]
 _FIRST: Final = 16
 MAX_NODES: Final = 1024
-#: Up to so many nodes each probes every other one; of more, each probes some, and is probed by as many.
+#: Up to this many nodes, every pair is probed. In larger clusters each node probes a subset.
 ALL_PAIRS_NODES: Final = 32
 
 
 def address_of(position: int) -> IPv4Address:
-    """The address of the node at a place in the list."""
+    """Returns the address of the node at a position in the list."""
     return SUBNET[_FIRST + position]
 
 
 def peers_of(position: int, count: int) -> list[int]:
-    """The places of the nodes that one probes.
+    """Returns the positions of the nodes that a node probes.
 
-    Of many nodes, those 1, 2, 4, 8 … places further round the ring: each is probed by some ten others, and the ways
-    that were tried join all nodes.
+    In a large cluster these are 1, 2, 4, 8 … positions further around the ring. Each node is then probed by up to ten
+    others, and the tested paths connect all nodes.
     """
     if count <= ALL_PAIRS_NODES:
         return [other for other in range(count) if other != position]
@@ -42,7 +42,7 @@ def peers_of(position: int, count: int) -> list[int]:
 
 
 def network(data_path_port: int) -> objects.Network:
-    """The network as an allocator would have made it."""
+    """Returns the temporary network in the form that the allocator would produce."""
     made = objects.Network(id=NAME, vni=defaults.VNI_DOCTOR, data_path_port=data_path_port)
     made.spec.annotations.name = NAME
     made.ipam.pools.add(subnet=str(SUBNET), gateway=str(GATEWAY))
@@ -50,7 +50,7 @@ def network(data_path_port: int) -> objects.Network:
 
 
 def service(nodes: Sequence[calls.ExaminedNode]) -> dispatcher.ServiceEndpoints:
-    """A service with a task on each node that answers."""
+    """Returns a service with one task on each responsive node."""
     made = dispatcher.ServiceEndpoints(service_id=NAME, name=NAME, mode=types.ENDPOINT_MODE_VIP)
     on = made.networks.add(network_id=NAME, virtual_ip=str(VIRTUAL_ADDRESS))
     for position, node in enumerate(nodes):

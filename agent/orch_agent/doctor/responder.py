@@ -1,4 +1,4 @@
-"""Answers other nodes' probes in the network of an examination: datagrams come back, of streams their checksum."""
+"""Responds to other nodes' probes during an examination: echoes datagrams and returns checksums of streams."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from orch_agent.network.probe_packets import STREAM_BYTES
 
-#: The echo port (RFC 862), in a network namespace that nothing else is in.
+#: The echo port (RFC 862). Nothing else runs in the network namespace.
 PORT: Final = 7
 _STREAM_TIMEOUT_S: Final = 3.0
 
@@ -21,16 +21,16 @@ class _Echo(asyncio.DatagramProtocol):
     _transport: asyncio.DatagramTransport
 
     def connection_made(self, transport: Any) -> None:
-        """Called by asyncio."""
+        """Stores the transport."""
         self._transport = transport
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """Called by asyncio."""
+        """Echoes a datagram."""
         self._transport.sendto(data, addr)
 
 
 def listening_sockets() -> tuple[socket.socket, socket.socket]:
-    """The sockets for datagrams and for streams, in the namespace of the calling thread."""
+    """Opens the UDP and TCP sockets in the calling thread's network namespace."""
     with contextlib.ExitStack() as undo:
         datagrams = undo.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
         datagrams.bind(("", PORT))
@@ -50,12 +50,12 @@ class Responder:
 
     @classmethod
     async def start(cls, datagrams: socket.socket, streams: socket.socket) -> Responder:
-        """Takes the sockets over."""
+        """Takes ownership of the sockets and starts serving."""
         transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(_Echo, sock=datagrams)
         return cls(transport, await asyncio.start_server(_take_stream, sock=streams))
 
     def close(self) -> None:
-        """Ends; streams under way end by themselves."""
+        """Stops listening. Open connections finish on their own."""
         self._transport.close()
         self._server.close()
 

@@ -1,4 +1,4 @@
-"""What the node says of itself: name, platform, resources, what its kernel can do."""
+"""Builds the node's description: its name, platform, resources and kernel features."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ log = logs.get("node")
 
 
 def memory_total_bytes(meminfo: str) -> int:
-    """Total memory from the text of /proc/meminfo."""
+    """Returns the total memory, given the contents of /proc/meminfo."""
     for line in meminfo.splitlines():
         if line.startswith("MemTotal:"):
             return int(line.split()[1]) * 1024
@@ -30,14 +30,14 @@ def memory_total_bytes(meminfo: str) -> int:
 
 
 def cgroup_version() -> str:
-    """Returns "1", "2" or "hybrid": which hierarchy the kernel offers the controllers in."""
+    """Returns the host's cgroup layout: "1", "2" or "hybrid"."""
     if Path("/sys/fs/cgroup/cgroup.controllers").exists():
         return "2"
     return "hybrid" if Path("/sys/fs/cgroup/unified/cgroup.controllers").exists() else "1"
 
 
 def _features(data_path_address: str) -> list[str]:
-    """What networks may need of the node; without root, behind a translator of addresses, it offers nothing."""
+    """Returns the node's networking features. A rootless node is behind NAT and has none."""
     if not data_path_address:
         return []
     try:
@@ -56,15 +56,15 @@ def describe_node(
     *,
     problems: Iterable[str] = (),
 ) -> objects.NodeDescription:
-    """The node's description as it is now.
+    """Returns the node's current description.
 
     Args:
-        hostname: its name.
-        data_path_address: where it takes traffic between tasks; empty: nowhere.
-        policies: what it allows (`orch_model.privileges`).
-        data_path_key: its public key for that traffic; empty when it cannot encrypt.
-        generic_resources: what it offers besides CPU and memory.
-        problems: why it cannot start tasks now.
+        hostname: the node's name.
+        data_path_address: the address for overlay traffic. Empty if the node cannot carry any.
+        policies: the privileges that the node allows (`orch_model.privileges`).
+        data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
+        generic_resources: the resources that the node offers besides CPU and memory.
+        problems: the reasons why the node currently cannot start tasks.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(

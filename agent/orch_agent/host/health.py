@@ -26,7 +26,7 @@ _MAX_RESERVE_SHARE = 0.02
 
 
 class ProcessHealth:
-    """Judges a helper process from periodic checks."""
+    """Tracks a helper process's health across periodic checks."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -36,7 +36,7 @@ class ProcessHealth:
         self._silent_checks = 0
 
     def observe(self, now_s: float, *, answered: bool, crashed: bool) -> str:
-        """Takes what happened since the previous check, and returns the problem, or an empty string."""
+        """Records the result of a check and returns the current problem, or an empty string."""
         self._silent_checks = 0 if answered else self._silent_checks + 1
         if crashed:
             self._crashes += 1
@@ -99,7 +99,7 @@ class NodeHealth:
         health = ProcessHealth(name)
         while True:
             answers, losses, began_s = link.answers, link.losses, time.monotonic()
-            # Any answer counts, not only the probe's: a busy process has a queue.
+            # Any response counts, because the probe may be queued behind other requests.
             with suppress(LinkLost, LinkRefused):
                 await link.call(operation, timeout_s=_INTERVAL_S)
             await asyncio.sleep(began_s + _INTERVAL_S - time.monotonic())

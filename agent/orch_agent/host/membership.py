@@ -1,4 +1,4 @@
-"""Which cluster this node is in: one small file, replaced as a whole."""
+"""Stores the node's cluster membership in a small file that is replaced atomically."""
 
 from __future__ import annotations
 
@@ -17,41 +17,41 @@ ID_LENGTH = 25
 
 
 def new_id() -> str:
-    """An identifier as Swarm's look: 25 characters of base 36."""
+    """Returns a random ID in Swarm's format: 25 base-36 characters."""
     return "".join(secrets.choice(_ALPHABET) for _ in range(ID_LENGTH))
 
 
 @dataclass(frozen=True, slots=True)
 class NodeMembership:
-    """The node's place in a cluster. What it may be there, its certificate says."""
+    """A node's cluster membership. The role is not stored here: it comes from the certificate."""
 
-    #: Of this node.
+    #: This node's ID.
     node_id: str
-    #: Of the cluster.
+    #: The cluster's ID.
     cluster_id: str
-    #: ``host:port`` where other managers and agents reach this node's manager, if it is one.
+    #: The ``host:port`` at which other nodes reach this node's manager, if it runs one.
     advertise_address: str
-    #: ``host:port`` where that one listens.
+    #: The ``host:port`` on which the manager listens.
     listen_address: str
-    #: Address for traffic between tasks.
+    #: The address for overlay traffic.
     data_path_address: str
-    #: ``host:port`` of the managers known when it was last written; at least one.
+    #: The ``host:port`` of each last known manager. Never empty.
     managers: tuple[str, ...]
 
     @property
     def host(self) -> str:
-        """The address by which other nodes know this host."""
+        """The host part of the advertise address."""
         return parse_address(self.advertise_address).host
 
 
 class NodeStateFile:
-    """Reads and writes the membership below the state folder."""
+    """Reads and writes the membership file in the state directory."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "node.json"
 
     def load(self) -> NodeMembership | None:
-        """The membership, or None for a node that is in no cluster.
+        """Returns the membership, or None if the node is not in a cluster.
 
         Raises:
             FailedPrecondition: the file is damaged.
@@ -88,5 +88,5 @@ class NodeStateFile:
         write_file(self._path, json.dumps(asdict(membership)).encode())
 
     def forget(self) -> None:
-        """The node is in no cluster any more."""
+        """Deletes the membership."""
         remove_file(self._path)

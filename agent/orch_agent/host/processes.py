@@ -1,4 +1,4 @@
-"""The processes that the node daemon starts: the manager, its child, and the keeper, which must outlive it."""
+"""Supervises the daemon's child processes and builds the command lines of those that the keeper runs."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ PROXY_MODULE = "orch_network.proxy.main"
 
 
 def python_module(module: str, *arguments: str) -> list[str]:
-    """Command line of a module of ours, in isolated mode so that the environment cannot change what runs."""
+    """Returns the command line for an orch module. Isolated mode stops the environment from changing what runs."""
     return [sys.executable, "-I", "-m", module, *arguments]
 
 
 class ChildProcess:
-    """A child that is started again whenever it ends, with a back-off while it dies young.
+    """A child process that is restarted whenever it exits, with backoff if it exits soon after starting.
 
     Args:
-        name: in logs.
-        command: its argument list.
-        command_again: the one of later starts, if that is another.
-        fatal_exit_codes: after these it is left dead: it says that starting it again would do harm.
+        name: the name used in logs.
+        command: the command line.
+        command_again: the command line for restarts, if it differs.
+        fatal_exit_codes: the exit codes after which the process must not be restarted.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class ChildProcess:
         self.restarts = 0
         self.pid: int | None = None
         self.failure = ""
-        #: Exit status of the one before; None before the first end.
+        #: The most recent exit status, or None if the process has never exited.
         self.last_status: int | None = None
         self._command = list(command)
         self._command_again = list(command_again or command)
@@ -71,7 +71,7 @@ class ChildProcess:
                 self.pid = None
             self.last_status = code
             if code in self._fatal:
-                self.failure = f"the {self.name} process refused to run (exit status {code}); its log says why"
+                self.failure = f"the {self.name} process refused to run (exit status {code}); see its log"
                 log.error("process.refused", name=self.name, status=code)
                 return
             if time.monotonic() - began > STEADY_S:
@@ -96,10 +96,10 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
 
 
 def network_command(*, root: Path, node: str) -> list[str]:
-    """Command line of the network process, which the keeper runs."""
+    """Returns the command line of the network process, which the keeper runs."""
     return python_module(NETWORK_MODULE, "--root", str(root), "--node", node)
 
 
 def proxy_command(*, root: Path) -> list[str]:
-    """Command line of the proxy, which the keeper runs while the network process wants it."""
+    """Returns the command line of the proxy, which the keeper runs when the network process needs it."""
     return python_module(PROXY_MODULE, str(root / PROXY_FOLDER))

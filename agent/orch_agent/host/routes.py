@@ -20,7 +20,7 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 log = logs.get("node")
 #: RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
 _ROUTE_GROUPS: Final = 0x40 | 0x400
-#: Routes change in bursts. This much time is collected into one report.
+#: Routes change in bursts. Changes within this time are reported together.
 _BURST_S: Final = 0.1
 #: The links to orch's own routers. Their IPv4 addresses are link-local, and so are never reported either.
 _UPLINKS: Final = Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)

@@ -41,7 +41,7 @@ def notify(message: str) -> None:
 
 
 def feed_watchdog() -> None:
-    """Pings the watchdog for as long as the running event loop turns, so that systemd restarts a hung daemon."""
+    """Pings the watchdog periodically from the event loop, so that systemd restarts a hung daemon."""
     _, timeout_s = take_environment()
     if timeout_s:
         notify("WATCHDOG=1")

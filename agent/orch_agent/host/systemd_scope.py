@@ -54,9 +54,9 @@ _MOVE_ROUNDS = 10
 
 @dataclass(frozen=True, slots=True)
 class ContainerScope:
-    """The scope of one node."""
+    """A node's systemd scope for containers."""
 
-    #: Such as ``orch-containers.scope``.
+    #: The unit name, such as ``orch-containers.scope``.
     unit: str
 
     @property

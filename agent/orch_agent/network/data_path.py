@@ -1,8 +1,8 @@
-"""The way that this node's tasks have to those of other nodes: by which address, and how large packets may be on it.
+"""Monitors the data path that carries overlay traffic to other nodes: its address, MTU and encryption key.
 
-The MTU of overlays follows the interface with the data-path address, the kernel's routes to the other nodes, and what
-really arrives there: a tunnel or a cloud's network between two hosts often takes less than their interfaces say, and
-some routers say nothing when they drop a packet for its size.
+The overlay MTU is derived from the data-path interface, the kernel's routes and active probes. Probes are needed
+because tunnels and cloud networks often carry less than their interfaces claim, and some routers silently drop
+oversized packets.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from orch_network.host.features import addresses_by_link
 from orch_rpc.errors import InvalidArgument
 
 log = logs.get("network")
-#: Between two looks at the interface and the routes, which cost some system calls.
+#: The interval between checks of the interface and routes. A check costs a few system calls.
 LOOK_S: Final = 5.0
-#: Between two probes of every way, which cost each other node a packet of full size.
+#: The interval between path probes. A probe sends a full-size packet to every peer.
 PROBE_S: Final = 60.0
 MAX_PROBED: Final = 256
 _IP_MTU: Final = 14  # linux/in.h
 
 
 def own_address_of(wanted: str) -> str:
-    """The address that ``--data-path-addr`` means: an address of this host, or the first one of an interface.
+    """Resolves ``--data-path-addr``, which is a local address or an interface whose first address is used.
 
     Raises:
-        InvalidArgument: there is neither.
+        InvalidArgument: the host has no such address or interface.
     """
     what = f"cannot use the data-path address {wanted}"
     try:
@@ -49,31 +49,33 @@ def own_address_of(wanted: str) -> str:
     if any(wanted in addresses for addresses in links.values()):
         return wanted
     known = ", ".join(f"{address} ({name})" for name, addresses in links.items() for address in addresses[:1])
-    raise InvalidArgument(what, "no interface of this host has it", f"name one of {known}" if known else "")
+    raise InvalidArgument(
+        what, "it is not assigned to any interface on this host", f"use one of {known}" if known else ""
+    )
 
 
 def refuse_port(port: int) -> None:
-    """Refuses a data-path port that cannot be, or that another program of this host has.
+    """Checks that a data-path port is valid and free on this host.
 
     Raises:
-        InvalidArgument: with the reason.
+        InvalidArgument: the port is not valid or is in use.
     """
     plain, encrypted = data_path_ports(port)
-    what = f"cannot carry traffic between tasks at {plain}/udp"
+    what = f"cannot use {plain}/udp for traffic between tasks"
     if problem := port_problem(port):
-        raise InvalidArgument(what, problem, "name another one with --data-path-port")
+        raise InvalidArgument(what, problem, "choose another port with --data-path-port")
     for each in (plain, encrypted):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as trying:
             try:
                 trying.bind(("", each))
             except OSError as error:
-                why = f"{each}/udp is taken on this host ({error.strerror})"
-                advice = "end the program that has it, or name another port with --data-path-port"
+                why = f"{each}/udp is in use on this host ({error.strerror})"
+                advice = "stop the program that uses it, or choose another port with --data-path-port"
                 raise InvalidArgument(what, why, advice) from error
 
 
 def route_mtu(address: str) -> int:
-    """The MTU in bytes that the kernel knows for the way to an address: the route's, or what a router told; else 0."""
+    """Returns the kernel's path MTU for an address in bytes (from the route or from ICMP), or 0 if unknown."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as asking:
         asking.connect((address, 9))  # sends nothing
@@ -83,13 +85,13 @@ def route_mtu(address: str) -> int:
 
 
 class DataPath:
-    """Keeps what the node knows of its own way to others up to date.
+    """Keeps the node's overlay MTU and encryption key up to date.
 
     Args:
-        here: the node as it was at the start.
-        peers: gives the data-path addresses of the nodes that its tasks speak with.
-        changed: told when the MTU or the key has changed.
-        find_key: gives the node's public key for encrypted networks; None where the kernel cannot encrypt.
+        here: the node's initial settings.
+        peers: returns the data-path addresses of the nodes that local tasks communicate with.
+        changed: called when the MTU or the key changes.
+        find_key: returns the node's public key for encrypted networks. None if the kernel cannot encrypt.
     """
 
     def __init__(
@@ -108,20 +110,20 @@ class DataPath:
         self._largest = 0
 
     async def watch(self) -> None:
-        """Looks again and again, until cancelled."""
+        """Checks the data path periodically until cancelled."""
         while self.here.data_path_address:
             await self.look()
             await asyncio.sleep(LOOK_S)
 
     async def learn_key(self) -> None:
-        """Asks for the node's key, which is another one after the loss of the device that has it."""
+        """Fetches the node's key, which changes if the WireGuard device is recreated."""
         key = await self._find_key() if self._find_key is not None else b""
         if key != self.here.key:
             self.here = replace(self.here, key=key)
             self._changed(self.here)
 
     async def look(self) -> None:
-        """One look; says what has changed."""
+        """Checks the key and the MTU once, and reports any change."""
         await self.learn_key()
         interface = interface_with(self.here.data_path_address)
         if interface is None:
@@ -137,7 +139,7 @@ class DataPath:
             self._changed(self.here)
 
     async def _probe(self, peers: list[str], largest: int) -> None:
-        """Learns what arrives at others. A smaller size counts when it was found twice: a packet may get lost."""
+        """Measures path MTUs. A reduced size is measured twice, to rule out ordinary packet loss."""
         now_s = asyncio.get_running_loop().time()
         fresh = [peer for peer in peers if peer not in self._probed]
         if now_s >= self._probe_due_s or largest != self._largest:
@@ -152,5 +154,5 @@ class DataPath:
             again = await asyncio.to_thread(probe_packets.path_mtu, narrow, largest)
             found |= {peer: max(found[peer], again.get(peer, 0)) for peer in narrow}
         self._probed = {peer: size for peer, size in self._probed.items() if peer in peers}
-        # Who answers no ping at all says nothing of the way: the kernel's routes are asked alone.
+        # For a peer that ignores pings, rely on the kernel's routes alone.
         self._probed |= {peer: found[peer] if found.get(peer, 0) > probe_packets.SMALL_BYTES else 0 for peer in asked}

@@ -1,4 +1,4 @@
-"""The network that is assigned to this node, in the words of the network process. Pure, but for one look at the MTU."""
+"""Converts assignments into the network process's protocol types. The only I/O is one MTU lookup."""
 
 from __future__ import annotations
 
@@ -24,37 +24,39 @@ log = logs.get("network")
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """This node, as others' traffic finds it."""
+    """This node's data-path settings."""
 
-    #: Its id.
+    #: The node's ID.
     node_id: str
-    #: Where it takes overlay traffic; empty: it takes none.
+    #: The address for overlay traffic. Empty if the node cannot carry any.
     data_path_address: str = ""
-    #: Of a network whose packets leave by that address, in bytes.
+    #: The MTU of overlay networks that use this address, in bytes.
     mtu: int = defaults.NETWORK_MTU
-    #: Its public key for encrypted networks; without one, these end at this node.
+    #: The public key for encrypted networks. Without one, they are limited to this node.
     key: bytes = b""
-    #: data-path addresses of other nodes that do not answer at present; their tasks get no new connections while a
-    #: service has others.
+    #: The data-path addresses of unresponsive nodes. Their tasks get no new connections unless the service has no other
+    #: tasks.
     silent: frozenset[str] = frozenset()
 
     @classmethod
     def on_this_host(cls, node_id: str, data_path_address: str) -> Here:
-        """Looks the interface of the data path up."""
+        """Returns the settings for an address, with the MTU derived from its interface."""
         if not _version(data_path_address):
-            log.warning("network.no_overlay", why=f"the data-path address {data_path_address!r} is no IP address")
+            log.warning(
+                "network.no_overlay", why=f"the data-path address {data_path_address!r} is not a valid IP address"
+            )
             return cls(node_id)
         return cls(node_id, data_path_address, overlay_mtu(data_path_address))
 
 
 def spans_nodes(network: objects.Network, here: Here) -> bool:
-    """Whether tasks of a network reach those of other nodes from this one. Never in the clear if it is encrypted."""
+    """Returns whether a network extends to other nodes. An encrypted network never falls back to plain text."""
     can_carry = bool(here.data_path_address) and (bool(here.key) or not network.spec.encrypted)
     return network.spec.driver in {"", "overlay"} and bool(network.vni) and can_carry
 
 
 def network_wanted(network: objects.Network, here: Here) -> protocol.Network | None:
-    """A network as the network process takes it; None while it has no subnet."""
+    """Converts a network for the network process. Returns None if it has no subnet yet."""
     if not network.ipam.pools:
         return None
     pools = {_version(pool.gateway.split("/")[0]): pool for pool in network.ipam.pools}
@@ -62,10 +64,10 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
     spans = spans_nodes(network, here)
     wire = _wire(network)
     if wire is not None:
-        mtu = network.spec.mtu or limits.MAX_MTU  # the network process keeps to the interface's
+        mtu = network.spec.mtu or limits.MAX_MTU  # The network process caps this at the interface's MTU.
     else:
         carried = here.mtu - (encryption_bytes(here.data_path_address) if network.spec.encrypted else 0)
-        # Where less arrives than IPv6 needs, what carries it is split on its way.
+        # If the path carries less than IPv6 requires, the outer packets are fragmented.
         least = limits.MIN_IPV6_MTU if ipv6.subnet else limits.MIN_MTU
         mtu = network.spec.mtu or (max(carried, least) if spans else defaults.NETWORK_MTU)
     return protocol.Network(
@@ -88,7 +90,7 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
 
 
 def _wire(network: objects.Network) -> Wire | None:
-    """How tasks stand on an interface of the node; None for a network that has a router."""
+    """Returns how tasks attach directly to a host interface, or None for a routed network."""
     kind, options = network.spec.driver, network.spec.driver_options
     if kind not in DIRECT_DRIVERS:
         return None
@@ -97,23 +99,23 @@ def _wire(network: objects.Network) -> Wire | None:
 
 
 def _reached(endpoint: dispatcher.TaskEndpoint, here: Here, *, spans: bool) -> bool:
-    """Whether packets from this node get to a task; an address without a way is a connection that hangs."""
+    """Returns whether this node can reach a task. Connections to an unreachable endpoint would hang."""
     return endpoint.node_id == here.node_id or (spans and is_remote(endpoint, here))
 
 
 def is_remote(endpoint: dispatcher.TaskEndpoint, here: Here) -> bool:
-    """Whether a task is on another node that this one can speak to."""
+    """Returns whether a task runs on another node that this node can reach."""
     return _is_elsewhere(endpoint.data_path_address, here)
 
 
 def _is_elsewhere(data_path_address: str, here: Here) -> bool:
-    """Whether it is another node's that this one can speak to: both take overlay traffic by the same address family."""
+    """Returns whether an address belongs to another node and is in the same family as this node's."""
     version = _version(here.data_path_address)
     return bool(version) and data_path_address != here.data_path_address and _version(data_path_address) == version
 
 
 def _own_names(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
-    """The names that are a task's own: the container's, and that of its host. Not all of these can be looked up."""
+    """Returns a task's container name and hostname, omitting any that is not a valid DNS name."""
     names = (endpoint.hostname, endpoint.given_hostname or short_id(endpoint.task_id))
     return tuple(dict.fromkeys(name for name in names if is_name(name)))
 
@@ -125,13 +127,13 @@ def _addresses(endpoint: dispatcher.TaskEndpoint) -> list[str]:
 def services_on_networks(
     service: dispatcher.ServiceEndpoints, here: Here, spanning: Collection[str], wired: Collection[str] = ()
 ) -> dict[str, protocol.Service]:
-    """A service as each of its networks knows it, by network id.
+    """Returns a service's configuration on each of its networks, by network ID.
 
     Args:
-        service: as the leader describes it.
+        service: the service as the leader describes it.
         here: this node.
-        spanning: ids of the networks that span nodes; others end at this one.
-        wired: ids of those whose tasks reach each other over the nodes' own interfaces.
+        spanning: the IDs of the networks that extend to other nodes.
+        wired: the IDs of the networks whose tasks attach directly to host interfaces.
     """
     return {
         on.network_id: protocol.Service(
@@ -184,10 +186,10 @@ def services_on_networks(
 def published_ports(
     service: dispatcher.ServiceEndpoints, here: Here, spanning: Collection[str]
 ) -> list[protocol.PublishedPort]:
-    """The ports at which this node answers for a service.
+    """Returns the ports that this node publishes for a service.
 
-    It answers with its own tasks, which then see the client's address; in ingress mode, when it has none, with those of
-    other nodes. In host mode it answers only where it has one.
+    Local tasks are preferred, and they see the client's address. Without a local task, an ingress port forwards to
+    other nodes and a host-mode port is not published.
     """
     through = next((on for on in service.networks if on.network_id == service.ingress_network_id), None)
     if through is None:
@@ -213,7 +215,7 @@ def published_ports(
                 target=port.target_port,
                 host_ip=port.host_ip,
                 endpoints=tuple(address for endpoint in endpoints for address in _addresses(endpoint)),
-                # Tasks see the clients of a port in host mode anyway; of UDP there is nobody who reads such headers.
+                # Host-mode tasks already see the client's address, and UDP servers do not read PROXY headers.
                 proxy_protocol=0 if host_mode or port.protocol != types.PORT_PROTOCOL_TCP else service.proxy_protocol,
             )
         )
@@ -221,7 +223,7 @@ def published_ports(
 
 
 def _version(address: str) -> int:
-    """4 or 6; 0 for what is no address."""
+    """Returns an address's IP version, or 0 if it is not valid."""
     family, version = (socket.AF_INET6, 6) if ":" in address else (socket.AF_INET, 4)
     try:
         socket.inet_pton(family, address)

@@ -1,4 +1,4 @@
-"""The MTU of what is carried between nodes: that of the interface with the data-path address, less the headers."""
+"""Computes the overlay MTU: the MTU of the data-path interface minus the encapsulation headers."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ _IFREQ = struct.Struct("=16s24s")
 
 
 def overhead_bytes(address: str) -> int:
-    """How much larger packets between tasks are on their way to nodes with addresses such as this one."""
+    """Returns the VXLAN overhead per packet for an address's family."""
     return vxlan.overhead_bytes(IPV6 if ":" in address else IPV4)
 
 
 def encryption_bytes(address: str) -> int:
-    """How much larger still those of an encrypted network are."""
+    """Returns the additional overhead per packet on an encrypted network."""
     return wireguard.overhead_bytes(IPV6 if ":" in address else IPV4)
 
 
 def overlay_mtu(address: str) -> int:
-    """The MTU in bytes; the default where no interface but loopback has the address."""
+    """Returns the overlay MTU in bytes, or the default if the address is not on a non-loopback interface."""
     found = interface_with(address)
     if found is None:
         return defaults.NETWORK_MTU
@@ -37,7 +37,7 @@ def overlay_mtu(address: str) -> int:
 
 
 def interface_with(address: str) -> tuple[str, int] | None:
-    """The interface that has an address, loopback apart, and its MTU in bytes."""
+    """Returns the name and MTU of the non-loopback interface that has an address, if any."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         if ":" in address:
             name = _interface_with_ipv6(address)
@@ -49,14 +49,14 @@ def interface_with(address: str) -> tuple[str, int] | None:
 
 
 def _interface_with_ipv6(address: str) -> str:
-    """Its name; empty if there is none, or it is loopback."""
+    """Returns the name of the non-loopback interface that has an IPv6 address, or an empty string."""
     wanted = socket.inet_pton(socket.AF_INET6, address).hex()
     rows = map(str.split, _IPV6_ADDRESSES.read_text().splitlines() if _IPV6_ADDRESSES.exists() else ())
     return next((row[-1] for row in rows if row[0] == wanted and row[-1] != "lo"), "")
 
 
 def _ask(asking: socket.socket, request: int, name: str) -> bytes:
-    """What the kernel says of an interface; zeros where it has nothing to say, or the interface has gone."""
+    """Runs an interface ioctl and returns the result, or zeros if it fails."""
     try:
         answer = fcntl.ioctl(asking, request, _IFREQ.pack(name.encode(), bytes(24)))
     except OSError:

@@ -1,7 +1,7 @@
-"""Which other nodes do not answer: new connections go elsewhere long before the managers miss a node.
+"""Detects unresponsive nodes, so that new connections avoid them long before the managers mark them down.
 
-A node asks those that its tasks speak with, by ICMP, which the kernel there answers. Who has never answered is not
-judged: there may be a firewall. The managers alone decide what becomes of tasks.
+A node pings the nodes that its tasks communicate with. A peer that has never replied is ignored, because a firewall may
+block ICMP. Only the managers decide what happens to tasks.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ from orch_model.support import logs
 
 log = logs.get("network")
 ASK_EVERY_S: Final = 1.0
-#: Questions in a row without an answer, each of several packets, after which a node counts as silent.
+#: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
 MISSES: Final = 2
 _TRIES: Final = 3
-#: Nodes that are asked; in a larger cluster those of the lowest addresses.
+#: The maximum number of peers to ping. In a larger cluster the lowest addresses are chosen.
 MAX_ASKED: Final = 256
 
 
 class Answers:
-    """Who has answered, and who does no longer. Pure."""
+    """Counts the missed replies of peers that have replied before. Performs no I/O."""
 
     def __init__(self) -> None:
         self._missed: Counter[str] = Counter()
 
     def take(self, asked: Collection[str], answered: Collection[str]) -> frozenset[str]:
-        """One round of questions; returns the silent ones of those asked."""
+        """Records a round of pings and returns the unresponsive peers."""
         known = {*self._missed, *answered} & set(asked)
         self._missed = Counter({address: 0 if address in answered else self._missed[address] + 1 for address in known})
         return frozenset(address for address, misses in self._missed.items() if misses >= MISSES)
 
 
 class PeerWatch:
-    """Asks again and again.
+    """Pings peers periodically.
 
     Args:
-        peers: gives the data-path addresses of the nodes in question.
-        changed: told who is silent, whenever that has changed.
+        peers: returns the data-path addresses to ping.
+        changed: called with the set of unresponsive peers whenever it changes.
     """
 
     def __init__(self, peers: Callable[[], Collection[str]], changed: Callable[[frozenset[str]], None]) -> None:
@@ -51,7 +51,7 @@ class PeerWatch:
         self._silent: frozenset[str] = frozenset()
 
     async def watch(self) -> None:
-        """Until cancelled."""
+        """Runs until cancelled."""
         while True:
             await asyncio.sleep(ASK_EVERY_S)
             asked = sorted(self._peers())[:MAX_ASKED]

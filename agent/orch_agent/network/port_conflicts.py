@@ -1,4 +1,4 @@
-"""Whether published ports are free on this node, or a program of its own has them."""
+"""Checks whether published ports are free on this node or used by another program."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
 log = logs.get("network")
-#: No node has it (RFC 5737).
+#: An address that no node has (RFC 5737).
 NO_ADDRESS: Final = "192.0.2.0"
-#: As the network process calls them.
+#: The network process's names for port protocols.
 PROTOCOLS = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp", types.PORT_PROTOCOL_SCTP: "sctp"}
 
 
 def addresses_at(host_ip: str) -> list[str]:
-    """The addresses of this node that a port is published at: of an interface those that it has now."""
+    """Returns the addresses to publish a port on. An interface name expands to its current addresses."""
     if not is_interface_name(host_ip):
         return [host_ip]
     try:
@@ -34,14 +34,14 @@ def addresses_at(host_ip: str) -> list[str]:
 
 
 async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> list[calls.PortTrial]:
-    """Tries ports out.
+    """Tests whether ports can be published.
 
     Args:
         network: the link to the network process.
-        ports: with the numbers that they are to be published at.
+        ports: the ports, with their published numbers set.
 
     Raises:
-        LinkLost, LinkRefused: it did not answer.
+        LinkLost, LinkRefused: the request failed.
     """
     wanted = [(port, address) for port in ports for address in addresses_at(port.host_ip)[:1] or [NO_ADDRESS]]
     if not wanted:
@@ -58,12 +58,12 @@ async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> l
 
 
 def describe(port: types.PortConfig) -> str:
-    """A published port as people write it: 8080/tcp."""
+    """Formats a published port, such as 8080/tcp."""
     return f"{port.published_port}/{PROTOCOLS.get(port.protocol, 'tcp')}"
 
 
 def ports_in_host_mode(task: objects.Task) -> list[types.PortStatus]:
-    """The ports at which this node answers for a task alone."""
+    """Returns the status of a task's host-mode ports."""
     return [
         types.PortStatus(
             protocol=port.protocol,

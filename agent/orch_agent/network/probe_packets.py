@@ -1,7 +1,7 @@
-"""Packets that are sent until they are answered, and what the answers say of the way.
+"""Probes network paths with ICMP, UDP, TCP and DNS packets.
 
-Everything here blocks, for a second at most or as long as its caller says, and runs in threads; a socket belongs to the
-network namespace of the thread that made it.
+All functions block, by default for about a second, and are meant to run in threads. A socket belongs to the network
+namespace of the thread that created it.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from orch_network.dns import message as dns
 
 _INTERVAL_S: Final = 0.2
 _TRIES: Final = 5
-_IP_MTU_DISCOVER, _PROBE_MTU = 10, 3  # linux/in.h: don't fragment, and never mind what the kernel believes of the way
+_IP_MTU_DISCOVER, _PROBE_MTU = 10, 3  # linux/in.h: do not fragment, and ignore the cached path MTU
 _IPV6_MTU_DISCOVER, _IPV6_DONTFRAG = 23, 62  # linux/in6.h
 _IP_HEADER, _ICMP_HEADER, _UDP_HEADER = 20, 8, 8
 _ECHO: Final = struct.Struct(">BBHHH")
 _KEY: Final = struct.Struct(">8sH")
-#: Sizes that are tried where the largest does not pass: those of tunnels, of PPPoE, of jumbo frames.
+#: Common MTUs to try if the largest size fails: tunnels, PPPoE and jumbo frames.
 _LADDER: Final = (576, 1024, 1280, 1340, 1380, 1400, 1420, 1440, 1450, 1460, 1472, 1480, 1492, 1500, 4000, 8000, 9000)
-#: So much more than they say many interfaces take.
+#: Many interfaces accept this much more than their MTU.
 _VLAN_TAG_BYTES: Final = 4
-#: How finely the gap between the largest of them that passes and the next one is searched.
+#: The number of sizes to try between the largest common MTU that works and the next one.
 _STEPS: Final = 16
 SMALL_BYTES: Final = 96
 STREAM_BYTES: Final = 64 * 1024
@@ -42,7 +42,7 @@ _STREAMS_AT_ONCE: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class _Icmp:
-    """The ping of an address family: its socket, and the types of its messages."""
+    """The socket options and ICMP message types for one address family."""
 
     family: socket.AddressFamily
     protocol: int
@@ -67,7 +67,7 @@ _ICMP6: Final = _Icmp(
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """One packet that asks for an answer: to whom, and how long it is with its IP header."""
+    """A probe's destination and its size, including the IP header."""
 
     address: str
     size_bytes: int
@@ -80,14 +80,14 @@ def _exchange(
     read: Callable[[bytes], int | None],
     tries: int,
 ) -> set[Packet]:
-    """Sends each packet until its answer has come, ``tries`` times at most; returns those that were answered."""
+    """Sends each packet up to ``tries`` times and returns those that got a reply."""
     waiting = dict(enumerate(packets))
     answered: set[Packet] = set()
     for _ in range(tries):
         if not waiting:
             break
         for key, packet in waiting.items():
-            # Larger than the interface takes, or no way there: then no answer comes either.
+            # An oversized or unroutable packet counts as unanswered.
             with contextlib.suppress(OSError):
                 sock.sendto(*write(key, packet))
         deadline = time.monotonic() + _INTERVAL_S
@@ -102,11 +102,11 @@ def _exchange(
 
 
 def ping(packets: Collection[Packet], *, tries: int = _TRIES) -> set[Packet]:
-    """Those of ``packets`` that are answered by ICMP; they are never split on their way."""
+    """Sends ICMP echo requests without fragmentation and returns those that got a reply."""
     answered: set[Packet] = set()
     for icmp in (_ICMP4, _ICMP6):
         ours = [packet for packet in packets if (":" in packet.address) is (icmp is _ICMP6)]
-        # A host may lack a family: then no answer comes either.
+        # If the host lacks an address family, its packets count as unanswered.
         with contextlib.suppress(OSError):
             answered |= _ping(icmp, ours, tries) if ours else set()
     return answered
@@ -117,12 +117,12 @@ def _ping(icmp: _Icmp, packets: Collection[Packet], tries: int) -> set[Packet]:
 
     def write(key: int, packet: Packet) -> tuple[bytes, tuple[str, int]]:
         data = bytes(max(packet.size_bytes - icmp.ip_header_bytes - _ICMP_HEADER, 0))
-        # Of IPv6 the kernel writes the checksum.
+        # For IPv6, the kernel computes the checksum.
         head = _ECHO.pack(icmp.request, 0, 0, token, key)
         return _ECHO.pack(icmp.request, 0, _checksum(head), token, key) + data, (packet.address, 0)
 
     def read(data: bytes) -> int | None:
-        # Of IPv4 the answer comes with its IP header.
+        # An IPv4 reply includes its IP header.
         start = (data[0] & 15) * 4 if icmp is _ICMP4 else 0
         if len(data) < start + _ICMP_HEADER:
             return None
@@ -136,18 +136,18 @@ def _ping(icmp: _Icmp, packets: Collection[Packet], tries: int) -> set[Packet]:
 
 
 def _checksum(data: bytes) -> int:
-    """The internet checksum (RFC 1071) of an even number of bytes; zeros behind them do not change it."""
+    """Returns the internet checksum (RFC 1071) of an even number of bytes. Trailing zeros do not affect it."""
     total: int = sum(struct.unpack(f">{len(data) // 2}H", data))
     total = (total & 0xFFFF) + (total >> 16)
     return ~(total + (total >> 16)) & 0xFFFF
 
 
 def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
-    """The largest packet that arrives whole, by address; addresses that do not answer at all are left out.
+    """Returns the path MTU for each address that replies.
 
     Args:
-        addresses: whom to ask.
-        largest_bytes: what the interface here takes, IP header included.
+        addresses: the hosts to probe.
+        largest_bytes: the local interface's MTU, including the IP header.
     """
     every = list(addresses)
     first = ping([Packet(address, size) for address in every for size in (SMALL_BYTES, largest_bytes)])
@@ -166,14 +166,14 @@ def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
 
 
 def _between(passing: int, bounds: Sequence[int]) -> range:
-    """Sizes between one that passes and the next bound, which does not; none where only the smallest passes."""
+    """Returns the sizes to try between a working size and the next bound; none if only the smallest size works."""
     above = next((size for size in bounds if size > passing), passing)
     step = max(-(-(above - passing) // _STEPS // 4) * 4, 4)
     return range(passing + step, above, step) if passing > SMALL_BYTES else range(0)
 
 
 def echo(packets: Collection[Packet], port: int) -> set[Packet]:
-    """Those of ``packets`` that come back by UDP from whoever answers at ``port``; they are never split."""
+    """Sends UDP packets to an echo ``port`` without fragmentation and returns those that came back."""
     token = os.urandom(8)
 
     def write(key: int, packet: Packet) -> tuple[bytes, tuple[str, int]]:
@@ -191,7 +191,7 @@ def echo(packets: Collection[Packet], port: int) -> set[Packet]:
 
 
 def streams(addresses: Collection[str], port: int) -> set[str]:
-    """Those of ``addresses`` that take ``STREAM_BYTES`` by TCP and give the right checksum of them back."""
+    """Returns the addresses that accept ``STREAM_BYTES`` over TCP and reply with the correct checksum."""
     if not addresses:
         return set()
     with ThreadPoolExecutor(min(len(addresses), _STREAMS_AT_ONCE)) as threads:
@@ -209,7 +209,7 @@ def _stream(address: str, port: int) -> bool:
 
 
 def resolve(server: str, name: str) -> tuple[int, int] | None:
-    """What a name server says of a name's IPv4 addresses: the response code, and how many; None without an answer."""
+    """Queries a server for A records. Returns the response code and record count, or None without a response."""
     number = int.from_bytes(os.urandom(2), "big")
     question = dns.encode_name(name) + struct.pack(">HH", dns.TYPE_A, dns.CLASS_IN)
     query = struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + question

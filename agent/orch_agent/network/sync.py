@@ -1,9 +1,9 @@
-"""Keeps the network process told of what is assigned: networks, services' names and addresses, published ports.
+"""Sends the desired state (networks, services and published ports) to the network process.
 
-Requests on a link are carried out in the order in which they are sent, so a network that is set before a task is
-attached exists by then. What changes often (a service's endpoints) is coalesced: while one patch of a service is on
-its way, only the newest state of it waits. After the link was lost, and with each COMPLETE assignment set, everything
-is told anew. The same happens periodically, and whenever requests may have been sent out of order.
+Requests are executed in the order in which they are sent, so a network exists before a task attaches to it. Frequent
+changes, such as a service's endpoints, are coalesced: while one patch is in flight, only the latest state is queued.
+The full state is resent after a reconnect, after each COMPLETE assignment set, periodically, and whenever requests may
+have been sent out of order.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
-#: Shortest time between two tellings of services, in seconds: in a deploy every task that becomes healthy changes its
-#: service, and each telling names all endpoints of it. The first change of a quiet time is told at once.
+#: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service,
+#: and each update lists all endpoints. The first change after a quiet period is sent immediately.
 TELL_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
-#: Between two looks at the addresses of interfaces that ports are published at.
+#: The interval between address checks for interfaces that have published ports.
 LOOK_S = 5.0
 log = logs.get("network")
 _PortKey = tuple[str, str, int]
 
 
 class NetworkSync:
-    """Tells the network process what is wanted.
+    """Keeps the network process in sync with the node's assignments.
 
     Args:
-        link: the connection to it.
+        link: the connection to the network process.
         here: this node.
-        alive: gives the ids of the tasks that still need their network.
-        forwarded: somebody else takes connections on the host and passes them on: ports are published at every address
-            of the node, and which addresses of the host were meant is for `published`.
+        alive: returns the IDs of the tasks that still need their network.
+        forwarded: whether another process forwards connections from the host. Ports are then published on all of the
+            node's addresses, and `published` returns the requested host addresses.
     """
 
     def __init__(
@@ -72,24 +72,24 @@ class NetworkSync:
         self._dirty_services: set[str] = set()
         self._told_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
         self._told_keys: dict[str, bytes] | None = None
-        #: By service, the networks in which it was told of; it may have left some since.
+        #: For each service, the networks on which it was last configured. It may have left some since.
         self._told_on: dict[str, set[str]] = {}
         self._wake = asyncio.Event()
-        #: Held while services are told: what is removed meanwhile may be told once more after that.
+        #: Held while services are being sent. A service removed during that time may be sent once more.
         self._telling = asyncio.Lock()
-        #: The newest assignment set that the leader wants to hear of, and the one that it can be told of.
+        #: The latest assignment set that the leader wants confirmed, and the latest one that has been applied.
         self._to_confirm = ""
         self._confirmed = ""
         self._has_confirmed = asyncio.Event()
 
     async def connected(self) -> None:
-        """The network process is there (again): it is told everything, once it is known what that is.
+        """Sends the full state after a connection is established, provided that assignments have arrived.
 
-        A network process that was restarted goes on with the state it was told last; so there is no hurry, and an agent
-        that has not heard from the leader yet must not take away what tasks use.
+        A restarted network process keeps its last desired state. An agent that has not heard from the leader yet must
+        not remove anything that tasks are using.
 
         Raises:
-            LinkLost: the link broke again; the caller comes back with the next connection.
+            LinkLost: the link broke again. This method is called again after the next connection.
         """
         if self._assigned:
             async with self._telling:
@@ -117,24 +117,24 @@ class NetworkSync:
                     by_network[network_id].append(protocol.to_json(known))
         for network_id, services in by_network.items():
             await self._tell_services(network_id, services)
-        # Ports before the removal of networks: while a port leads to a network, it cannot be removed.
+        # Update ports first: a network cannot be removed while a port refers to it.
         self._told_ports = self._wanted_ports()
         present = await self._tell(protocol.OP_STATUS)
-        # They are set as a whole: a network that was refused must not keep the ports of all others closed.
+        # Ports are set in one request, so a refused network must not keep all other ports closed.
         there = present.get("networks", wanted)
         told = (port for ports in self._told_ports.values() for port in ports.values() if port.network_id in there)
         await self._set_ports([protocol.to_json(self._as_told(port)) for port in told])
-        # Of an ended task the leader may have given the address to another one.
+        # The leader may have reassigned the address of a finished task.
         not_ended = {task_id for task_id, task in held.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE}
         alive = {*self._alive(), *filter(step_containers.is_in_use, present.get("networks", ()))}
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
             await self._tell(protocol.OP_DETACH, task_id=task_id)
-        # The temporary network of the doctor or of a build has the id of its task.
+        # The temporary network of an examination or a build has the same ID as its task.
         for network_id in set(present.get("networks", ())) - self._held.networks.keys() - {*alive, *self._alive()}:
             await self._tell(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     async def _tell_keys(self) -> None:
-        """The keys of the nodes that encrypted networks lead to, before these are told of the ways there."""
+        """Sends the peers' encryption keys. They must arrive before the routes that need them."""
         wanted = {
             each.data_path_address: each.key
             for service in self._held.services.values()
@@ -147,7 +147,7 @@ class NetworkSync:
             await self._tell(protocol.OP_KEYS_SET, keys=keys)
 
     async def _tell_services(self, network_id: str, services: list[JsonObject]) -> None:
-        """Replaces all services of a network: at once, or else one by one."""
+        """Replaces all services of a network, in one request if possible."""
         if await self._try_at_once(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
             return
         ids = [service["id"] for service in services]
@@ -156,7 +156,7 @@ class NetworkSync:
             await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
 
     async def _set_ports(self, ports: list[JsonObject]) -> None:
-        """Replaces all published ports: at once, or else one by one. Ports that stay are never closed in between."""
+        """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
         if await self._try_at_once(protocol.OP_PORTS_SET, ports=ports):
             return
         keys = [{name: port[name] for name in ("host_ip", "protocol", "published")} for port in ports]
@@ -179,7 +179,7 @@ class NetworkSync:
         return {network.id for network in self._held.networks.values() if spans_nodes(network, self._here)}
 
     def peers(self) -> set[str]:
-        """The data-path addresses of other nodes with tasks of services that this node knows."""
+        """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
         endpoints = (
             endpoint
             for service in self._held.services.values()
@@ -189,12 +189,12 @@ class NetworkSync:
         return {endpoint.data_path_address for endpoint in endpoints if is_remote(endpoint, self._here)}
 
     def move(self, here: Here) -> None:
-        """The node's way to others has changed: networks are told anew, and running tasks follow."""
+        """Applies new data-path settings to all networks and their running tasks."""
         self._here = replace(here, silent=self._here.silent)
         self._resend_everything()
 
     def avoid(self, silent: frozenset[str]) -> None:
-        """Some nodes do not answer, or do again: services with tasks there are balanced anew."""
+        """Updates the set of unresponsive nodes and rebalances the affected services."""
         changed = silent ^ self._here.silent
         self._here = replace(self._here, silent=silent)
         self._dirty_services |= {
@@ -209,15 +209,15 @@ class NetworkSync:
         return services_on_networks(service, self._here, self._spanning(), wired)
 
     def apply(self, held: Holdings, delta: Delta, *, confirm: str = "") -> list[asyncio.Task[JsonObject]]:
-        """Takes a change of assignments in; networks are set before this returns to the loop, so that tasks may attach.
+        """Applies changed assignments. Network requests are scheduled immediately, ahead of any task's attachment.
 
         Args:
-            held: everything that is assigned.
-            delta: what of it changed.
-            confirm: what `applied` is to return once the network is so; empty: nothing.
+            held: all assigned objects.
+            delta: the changes.
+            confirm: the value that `applied` returns once the changes have taken effect. Empty for no confirmation.
 
         Returns:
-            the requests under way, to be awaited by their owner.
+            The requests in flight, which the caller must await.
         """
         self._held = held
         self._assigned = True
@@ -249,7 +249,7 @@ class NetworkSync:
         for service_id, ports in list(self._told_ports.items()):
             if any(port.network_id in delta.networks_removed for port in ports.values()):
                 requests.extend(self._start(*request) for request in self._port_requests(service_id))
-        # A network can go before the services that publish ports through it, and was kept then: now nothing needs it.
+        # A removed network is kept while services publish ports through it. Once they are gone, it can go too.
         kept_for_ports = {on.network_id for old in delta.services_removed.values() for on in old.networks}
         requests.extend(
             self._start(protocol.OP_NETWORK_REMOVE, {"id": network_id})
@@ -259,7 +259,7 @@ class NetworkSync:
         return requests
 
     async def run(self) -> None:
-        """Sends the newest state of services and ports whenever it has changed."""
+        """Sends changed services and ports until cancelled."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -268,10 +268,10 @@ class NetworkSync:
                 async with self._telling:
                     await self._flush()
                 if confirm:
-                    # Flows of UDP stay with a task that has left the balancers: it may be stopped when they do no more.
+                    # UDP flows stick to a task after it leaves the load balancer. It must not stop until they move.
                     await self._settle_flows()
             except LinkLost:
-                continue  # everything is told anew when the link is back
+                continue  # The full state is resent after reconnecting.
             if confirm:
                 self._confirmed = confirm
                 self._has_confirmed.set()
@@ -292,7 +292,7 @@ class NetworkSync:
         self._wake.set()
 
     async def _settle_flows(self) -> None:
-        """Returns when nothing is sent to removed backends: the network process waits for their last answers."""
+        """Waits until no flow uses a removed backend. The network process waits for their final replies."""
         settled = False
         while not settled:
             settled = (await self._tell(protocol.OP_FLOWS_SETTLE)).get("settled") is not False
@@ -300,7 +300,7 @@ class NetworkSync:
                 await asyncio.sleep(_SETTLE_INTERVAL_S)
 
     async def applied(self) -> str:
-        """Waits until the network is as an assignment set says that is to be confirmed; returns the newest such one."""
+        """Waits until an assignment set that needs confirmation has taken effect, and returns the latest such set."""
         await self._has_confirmed.wait()
         self._has_confirmed.clear()
         return self._confirmed
@@ -326,10 +326,10 @@ class NetworkSync:
                 await self._tell(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
 
     def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
-        """What brings the told ports of a service to the wanted ones; they count as told from now on."""
+        """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
         told = self._told_ports.pop(service_id, {})
         wanted = self._ports_of(service_id)
-        # Several addresses of the host may be told as one port.
+        # Several host addresses may map to a single forwarded port.
         still = {self._as_told(port).key for port in wanted.values()}
         requests: list[tuple[str, JsonObject]] = [
             (
@@ -353,7 +353,7 @@ class NetworkSync:
         return {service_id: ports for service_id, ports in wanted.items() if ports}
 
     def _ports_of(self, service_id: str) -> dict[_PortKey, protocol.PublishedPort]:
-        """Ports of a service by key; none while this node does not have the network that they lead through."""
+        """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
         service = self._held.services.get(service_id)
         if self._ports_closed or service is None or service.ingress_network_id not in self._held.networks:
             return {}
@@ -362,7 +362,7 @@ class NetworkSync:
         return {port.key: port for port in at_addresses}
 
     async def follow_interfaces(self) -> None:
-        """Tells ports at interfaces anew when addresses there have changed; until cancelled."""
+        """Republishes ports that are bound to an interface whenever its addresses change. Runs until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             for service_id, service in self._held.services.items():
@@ -382,14 +382,14 @@ class NetworkSync:
         self._wake.set()
 
     def published(self) -> list[protocol.PublishedPort]:
-        """The ports that the network process was told to answer at, with the host's addresses that were asked for."""
+        """Returns the ports sent to the network process, with the host addresses that were originally requested."""
         return [port for ports in self._told_ports.values() for port in ports.values()]
 
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
         return asyncio.get_running_loop().create_task(self._send_at_once(operation, fields))
 
     async def _send_at_once(self, operation: str, fields: JsonObject) -> JsonObject:
-        """Sends a request now or never. One that waited for the link would undo the newer state sent on connecting."""
+        """Sends a request only if connected. A queued request would undo the newer state sent on reconnecting."""
         if not self._link.connected:
             self._resend_everything()
             return {}
@@ -398,7 +398,7 @@ class NetworkSync:
         return await self._link.call(operation, fields)
 
     async def _tell(self, operation: str, **fields: object) -> JsonObject:
-        """Says one thing; what is refused is logged and does not keep the rest from being said."""
+        """Sends a request. A refusal is logged and does not prevent later requests."""
         try:
             return await self._link.call_now(operation, fields)
         except LinkRefused as error:

@@ -1,4 +1,4 @@
-"""What takes up this node's disk: images, containers' own layers, volumes, the build cache, unfinished downloads."""
+"""Measures the disk space used by images, writable layers, volumes, the build cache and partial downloads."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from orch_proto import node_pb2 as calls
 
-_BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own (stat(2))
+_BLOCK_BYTES = 512  # The unit of st_blocks on every file system; see stat(2).
 
 
 def disk_usage(
@@ -24,15 +24,15 @@ def disk_usage(
     volumes_in_use: Collection[str],
     running: Collection[str],
 ) -> list[calls.DiskUsage]:
-    """Measure; blocking, as it walks through the folders of volumes and containers.
+    """Returns disk usage by category. Blocks while it walks the volume and container directories.
 
     Args:
-        images: the node's images; a layer that several share counts once.
-        snapshots: what containers wrote.
-        volumes: named volumes.
-        images_in_use: ids of the images that tasks run.
-        volumes_in_use: names of the volumes that tasks mount.
-        running: ids of the tasks that are alive.
+        images: the node's images. A shared layer is counted once.
+        snapshots: the containers' writable layers.
+        volumes: the named volumes.
+        images_in_use: the IDs of the images that tasks use.
+        volumes_in_use: the names of the volumes that tasks mount.
+        running: the IDs of the live tasks.
     """
     stored = images.list()
     by_image = {image.id: image.chain_ids for image in stored}

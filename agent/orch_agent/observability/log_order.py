@@ -1,4 +1,4 @@
-"""Joins the output of several tasks, each in order of time, into one in order of time."""
+"""Merges the logs of several tasks in timestamp order."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _CHUNK_LINES: Final = 500
 
 
 async def in_order(streams: Sequence[AsyncIterator[list[LogLine]]]) -> AsyncIterator[list[LogLine]]:
-    """The lines of all streams, the oldest first. Of each stream one chunk is held."""
+    """Yields the lines of all streams, oldest first. Buffers one chunk per stream."""
     heads: list[tuple[int, int, int, list[LogLine]]] = []
 
     async def push(number: int, position: int, lines: list[LogLine]) -> None:
-        """The next line of a stream; ``position`` is in the chunk that is held."""
+        """Pushes a stream's next line onto the heap. ``position`` is an index into its current chunk."""
         while position == len(lines):
             following = await anext(streams[number], None)
             if following is None:

@@ -1,4 +1,4 @@
-"""Reads the logs that the runtime wrote: Docker's json-file records, over rotated files, and on as they grow."""
+"""Reads and follows container logs in Docker's json-file format, across rotated files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from orch_proto import node_pb2 as node_calls
 FOLLOW_INTERVAL_S = 0.1
 CHUNK_LINES = 500
 READ_BYTES = 1 << 20
-#: Counted for each record of a tail, so that empty lines are limited too. About what it takes in the file.
+#: The approximate overhead of a record on disk. It counts towards the tail limit, so empty lines are limited too.
 _RECORD_OVERHEAD_BYTES = 64
 _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
 
@@ -37,7 +37,7 @@ class LogEntry:
 
 
 def parse_record(raw: bytes) -> LogEntry | None:
-    """Reads one line of a log file; None for a line that is not whole (the writer was cut off)."""
+    """Parses one line of a log file. Returns None if the line is truncated or malformed."""
     try:
         fields = json.loads(raw)
         text = fields["log"]
@@ -58,7 +58,7 @@ def parse_record(raw: bytes) -> LogEntry | None:
 
 
 def log_files(path: Path) -> list[Path]:
-    """The files of a log, oldest first: ``log.2``, ``log.1``, ``log``."""
+    """Returns a log's files, oldest first: ``log.2``, ``log.1``, ``log``."""
     rotated = []
     number = 1
     while (older := path.with_name(f"{path.name}.{number}")).exists():
@@ -68,10 +68,10 @@ def log_files(path: Path) -> list[Path]:
 
 
 class LogReader:
-    """Reads a log once from its beginning: over its rotated files, and on as it grows.
+    """Reads a log sequentially, across rotated files and as it grows.
 
-    It keeps the file open that it reads. One that falls behind, as its caller does not take what it reads, goes on
-    where it was, whatever its file is called by now; what was removed meanwhile is lost to it.
+    The reader keeps its current file open, so a slow reader continues where it left off even after the file is renamed.
+    It misses any files that were deleted before it reached them.
     """
 
     def __init__(self, path: Path) -> None:
@@ -81,7 +81,7 @@ class LogReader:
         self._bytes_read = 0
 
     def read_existing(self) -> Iterator[LogEntry]:
-        """The records that the log holds now. Ends even if the container writes faster than the caller reads."""
+        """Yields the records that exist now. Terminates even if the container writes faster than the caller reads."""
         end = self._bytes_read
         for file in log_files(self._path):
             with suppress(FileNotFoundError):
@@ -90,13 +90,13 @@ class LogReader:
             yield from records
 
     def close(self) -> None:
-        """Lets go of the file."""
+        """Closes the current file."""
         if self._handle is not None:
             self._handle.close()
             self._handle = None
 
     def read(self) -> list[LogEntry] | None:
-        """The next records, of about a megabyte at most; None when there are no more for now."""
+        """Returns the next records (up to about 1 MiB), or None if no more are available yet."""
         while True:
             data = self._read_on()
             if not data:
@@ -104,7 +104,7 @@ class LogReader:
                 if newer is None:
                     self._begin_again_if_emptied()
                     return None
-                # Nothing is written to a file any more that has a newer one: what is there now is its end.
+                # A rotated file is no longer written to, so one more read reaches its true end.
                 data = self._read_on()
                 if data:
                     newer.close()
@@ -124,11 +124,11 @@ class LogReader:
         return self._handle.read(READ_BYTES) if self._handle is not None else b""
 
     def _newer(self) -> BinaryIO | None:
-        """The file that follows the one that is read, opened; the oldest one if that is gone."""
+        """Opens the file after the current one, or the oldest file if the current one was deleted."""
         own = _identity(os.fstat(self._handle.fileno())) if self._handle is not None else None
         files = {}
         for file in log_files(self._path):
-            with suppress(FileNotFoundError):  # there is none yet, or it is being renamed
+            with suppress(FileNotFoundError):  # Not created yet, or being renamed.
                 files[_identity(file.stat())] = file
         identities = list(files)
         position = identities.index(own) + 1 if own in files else 0
@@ -137,14 +137,14 @@ class LogReader:
         try:
             found = files[identities[position]].open("rb")
         except FileNotFoundError:
-            return None  # the next look tells what it is called now
+            return None  # The next poll finds it under its new name.
         if _identity(os.fstat(found.fileno())) != identities[position]:
             found.close()
             return None
         return found
 
     def _begin_again_if_emptied(self) -> None:
-        """A log that is kept in one file is emptied when it is full."""
+        """Rewinds after truncation. A log that is limited to one file is truncated when it is full."""
         if self._handle is not None and os.fstat(self._handle.fileno()).st_size < self._handle.tell():
             self._handle.seek(0)
             self._rest = b""
@@ -180,7 +180,7 @@ class LineJoiner:
 
 
 def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[LogEntry]:
-    """The lines that the options ask for, of what is in the files now."""
+    """Yields the existing lines that match the options."""
     joiner = LineJoiner()
     lines = chain(joiner.join(reader.read_existing()), joiner.flush())
     wanted = (record for record in lines if _wanted(record, options))
@@ -188,8 +188,8 @@ def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterat
 
 
 def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
-    """The records of the last ``count`` lines, up to `LOG_TAIL_BYTES`; a line in several records counts once."""
-    kept: deque[tuple[int, LogEntry]] = deque()  # with the number of the line
+    """Yields the records of the last ``count`` lines, up to `LOG_TAIL_BYTES`. A split line counts once."""
+    kept: deque[tuple[int, LogEntry]] = deque()  # (line number, record)
     unfinished: dict[str, int] = {}
     lines = size_bytes = last_omitted = 0
     for record in records:
@@ -225,19 +225,19 @@ def _wanted(record: LogEntry, options: node_calls.LogsOptions) -> bool:
     if options.until_unix_ms and record.timestamp_unix_ns >= options.until_unix_ms * 1_000_000:
         return False
     if not options.stdout and not options.stderr:
-        return True  # neither named means both
+        return True  # Selecting neither stream means both.
     return (options.stdout and record.stream == "stdout") or (options.stderr and record.stream == "stderr")
 
 
 async def stream_records(
     path: Path, options: node_calls.LogsOptions, is_over: asyncio.Event | None
 ) -> AsyncIterator[list[LogEntry]]:
-    """Gives the wanted records in chunks; with ``follow`` also those to come, until ``is_over`` is set and all is read.
+    """Yields matching records in chunks. With ``follow``, continues until the container's output ends.
 
     Args:
         path: the log's newest file.
-        options: which records.
-        is_over: set when the container writes no more; None when it has ended already.
+        options: selects the records.
+        is_over: set when the container stops writing. None if it has already exited.
     """
     reader = LogReader(path)
     try:

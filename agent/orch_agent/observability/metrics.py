@@ -1,7 +1,7 @@
-"""What the node tells Prometheus.
+"""Exports the node's Prometheus metrics.
 
-Itself under ``orch_agent_*``; its containers under cAdvisor's names, so that existing dashboards work unchanged.
-Containers' counters are read when somebody scrapes, not before.
+Agent metrics are named ``orch_agent_*``. Container metrics use cAdvisor's names, so that existing dashboards work
+unchanged. Container counters are read only during a scrape.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _STACK_LABEL = "com.docker.stack.namespace"
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """One of cAdvisor's series: where it comes from in the runtime's counters, and how it is shown."""
+    """Maps a runtime counter to a cAdvisor series."""
 
     name: str
     field: str
@@ -63,13 +63,15 @@ _CONTAINER_SERIES = (
         "container_cpu_cfs_throttled_seconds", "cpu_throttled_ns", "Time spent throttled", counter=True, scale=1e-9
     ),
     Measured("container_memory_usage_bytes", "memory_usage_bytes", "Memory in use, page cache included"),
-    Measured("container_memory_working_set_bytes", "memory_working_set_bytes", "Memory in use that cannot be dropped"),
+    Measured(
+        "container_memory_working_set_bytes", "memory_working_set_bytes", "Memory in use that cannot be reclaimed"
+    ),
     Measured("container_memory_rss", "memory_rss_bytes", "Anonymous memory"),
     Measured("container_memory_cache", "memory_cache_bytes", "Page cache"),
-    # A counter, shown as a gauge: cAdvisor's name has no _total, which the client library gives to every counter.
+    # Exported as a gauge: cAdvisor's name lacks the _total suffix that the client library adds to counters.
     Measured("container_memory_failcnt", "memory_failures", "Times the memory limit was hit"),
-    Measured("container_oom_events", "oom_kills", "Processes killed for lack of memory", counter=True),
-    Measured("container_spec_memory_limit_bytes", "memory_limit_bytes", "Memory limit; 0: none"),
+    Measured("container_oom_events", "oom_kills", "Processes killed by the OOM killer", counter=True),
+    Measured("container_spec_memory_limit_bytes", "memory_limit_bytes", "Memory limit, or 0 if unlimited"),
     Measured("container_processes", "pids_current", "Processes and threads"),
     Measured("container_start_time_seconds", "started_at_unix_ms", "Start time, Unix seconds", scale=1e-3),
     Measured("container_fs_reads_bytes", "block_read_bytes", "Bytes read from disks", counter=True),
@@ -88,16 +90,16 @@ _NETWORK_SERIES = (
 
 
 class NodeCollector(Collector):
-    """Collects at scrape time; runs in the scraper's thread and asks the event loop for what lives there.
+    """Collects metrics during a scrape. Runs in the HTTP thread and submits asynchronous work to the event loop.
 
     Args:
         loop: the agent's event loop.
-        controllers: the node's tasks.
-        stats: containers' counters.
-        facts: the session.
-        certificate_ends_unix_ms: when the node's certificate ends.
-        network: link to the network process.
-        image_bytes_freed: by removing images that nothing wants.
+        controllers: the node's task controllers by task ID.
+        stats: reads container counters.
+        facts: the live session status.
+        certificate_ends_unix_ms: returns the expiry time of the node's certificate.
+        network: the link to the network process.
+        image_bytes_freed: returns the bytes freed by image garbage collection.
     """
 
     def __init__(
@@ -120,18 +122,18 @@ class NodeCollector(Collector):
         self._image_bytes_freed = image_bytes_freed
 
     def collect(self) -> Iterator[Metric]:
-        """All series, as they are now."""
+        """Yields the current value of every series."""
         yield _info("orch_build_info", "Version of orch", {"version": VERSION})
-        yield _gauge("machine_cpu_cores", "Processors of the node", len(os.sched_getaffinity(0)))
+        yield _gauge("machine_cpu_cores", "Number of CPU cores on the node", len(os.sched_getaffinity(0)))
         memory_bytes = memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii"))
-        yield _gauge("machine_memory_bytes", "Memory of the node", memory_bytes)
+        yield _gauge("machine_memory_bytes", "Total memory on the node", memory_bytes)
         facts = self._facts()
         yield _gauge("orch_agent_session_connected", "1 while the node has a session", int(facts.connected))
-        yield _counter("orch_agent_sessions", "Sessions begun", facts.sessions)
+        yield _counter("orch_agent_sessions", "Sessions opened", facts.sessions)
         ends_s = self._certificate_ends_unix_ms() / 1000
-        yield _gauge("orch_certificate_expiry_timestamp_seconds", "When the node's certificate ends", ends_s)
+        yield _gauge("orch_certificate_expiry_timestamp_seconds", "Expiry time of the node's certificate", ends_s)
         freed = self._image_bytes_freed()
-        yield _counter("orch_agent_image_freed_bytes", "Bytes freed by removing images that nothing wants", freed)
+        yield _counter("orch_agent_image_freed_bytes", "Bytes freed by removing unused images", freed)
         yield from self._tasks()
         try:
             gathered = asyncio.run_coroutine_threadsafe(self._gather(), self._loop)
@@ -148,7 +150,7 @@ class NodeCollector(Collector):
         return containers, network
 
     def _tasks(self) -> Iterator[Metric]:
-        states = GaugeMetricFamily("orch_agent_tasks", "Tasks of the node by observed state", labels=["state"])
+        states = GaugeMetricFamily("orch_agent_tasks", "Tasks on the node by observed state", labels=["state"])
         counts = {name.removeprefix("TASK_STATE_").lower(): 0 for name in types.TaskState.keys()}  # noqa: SIM118
         for controller in list(self._controllers().values()):
             counts[types.TaskState.Name(controller.status.state).removeprefix("TASK_STATE_").lower()] += 1
@@ -190,10 +192,12 @@ class NodeCollector(Collector):
 
 
 def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
-    """Serves /metrics at ``host:port`` in a thread; returns what stops it. Call it on the event loop.
+    """Serves /metrics on ``host:port`` in a thread and returns a function that stops it.
+
+    Must be called on the event loop.
 
     Raises:
-        OSError: the address cannot be listened on.
+        OSError: the address cannot be bound.
     """
     registry = CollectorRegistry()
     registry.register(collector)
@@ -237,7 +241,7 @@ def _network_counters(status: JsonObject) -> Iterator[Metric]:
     for kind, count in (counters.get("repairs") or {}).items():
         drift.add_metric([str(kind)], float(count))
     yield drift
-    queries = CounterMetricFamily("orch_dns_queries", "Name queries of tasks by outcome", labels=["outcome"])
+    queries = CounterMetricFamily("orch_dns_queries", "DNS queries from tasks by outcome", labels=["outcome"])
     for outcome, count in (counters.get("dns_queries") or {}).items():
         queries.add_metric([str(outcome)], float(count))
     yield queries

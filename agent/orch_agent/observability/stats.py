@@ -1,4 +1,4 @@
-"""What the node's containers use, read from the runtime at most once a second however many ask."""
+"""Reads container resource usage from the runtime and caches it for one second."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class StatsReader:
         self._stats: list[ContainerStats] = []
 
     async def read(self) -> list[ContainerStats]:
-        """Counters of all containers, at most a second old.
+        """Returns the counters of all containers. They are at most one second old.
 
         Raises:
-            LinkLost, LinkRefused: the supervisor does not answer.
+            LinkLost, LinkRefused: the request to the supervisor failed.
         """
         async with self._lock:
             if time.monotonic() - self._read_at > FRESH_S:
@@ -37,7 +37,7 @@ class StatsReader:
             return self._stats
 
     async def for_tasks(self, task_ids: Collection[str]) -> list[calls.TaskStats]:
-        """Counters of some tasks, or of all when none is named."""
+        """Returns the counters of the given tasks, or of all tasks if `task_ids` is empty."""
         chosen = [fields for fields in await self.read() if not task_ids or fields.id in task_ids]
         return [_task_stats(fields, self._read_at_unix_ms) for fields in chosen]
 

@@ -1,1 +1,1 @@
-"""orchd as an ordinary user: a small half outside of the namespaces, and orchd as their root inside."""
+"""Rootless mode: a small parent process creates namespaces, and orchd runs as root inside them."""

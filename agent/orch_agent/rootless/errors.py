@@ -1,10 +1,7 @@
-"""Errors of running without root.
-
-RootlessError    orchd cannot run without root here; says what is missing and what to do. Ends the process
-"""
+"""The exception for rootless mode."""
 
 from __future__ import annotations
 
 
 class RootlessError(Exception):
-    """Raised before anything was started; three parts in one sentence."""
+    """Raised at startup if orchd cannot run without root. The message says what is missing and how to fix it."""

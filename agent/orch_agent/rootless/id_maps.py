@@ -1,4 +1,4 @@
-"""Which users and groups there are inside: root is the user, the others are ids that the administrator gave them."""
+"""Builds the user namespace's ID maps. Root maps to the user, and other IDs map to the user's subordinate IDs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Range:
 
 
 def delegated(path: Path, uid: int) -> list[Range]:
-    """The ranges that a file such as /etc/subuid (subuid(5)) gives to a user, by name or by number."""
+    """Returns the ranges that a subuid(5) file delegates to a user, by name or UID."""
     try:
         names = {str(uid), pwd.getpwuid(uid).pw_name}
     except KeyError:
@@ -42,7 +42,7 @@ def delegated(path: Path, uid: int) -> list[Range]:
 
 
 def map_arguments(own: int, ranges: list[Range]) -> list[str]:
-    """The map as newuidmap(1) takes it: 0 is the user, 1 and up are the delegated ranges one after the other."""
+    """Returns the arguments for newuidmap(1): ID 0 maps to the user, and IDs from 1 map to the delegated ranges."""
     arguments = ["0", str(own), "1"]
     inside = 1
     for entry in ranges:
@@ -52,7 +52,7 @@ def map_arguments(own: int, ranges: list[Range]) -> list[str]:
 
 
 def check() -> tuple[list[str], list[str]]:
-    """The maps for users and for groups.
+    """Checks the prerequisites and returns the user and group maps.
 
     Raises:
         RootlessError: the tools or the ranges are missing.
@@ -69,18 +69,18 @@ def check() -> tuple[list[str], list[str]]:
         if not ranges:
             name = _name(uid)
             raise RootlessError(
-                f"cannot map users: {file} gives {name} no ids for the files of images; as root run: "
-                f"usermod --add-subuids 100000-165535 --add-subgids 100000-165535 {name}"
+                f"cannot map users: {file} has no subordinate IDs for {name}; as root run: usermod "
+                f"--add-subuids 100000-165535 --add-subgids 100000-165535 {name}"
             )
         maps.append(map_arguments(own, ranges))
     return maps[0], maps[1]
 
 
 def write(pid: int, users: list[str], groups: list[str]) -> None:
-    """Give the namespace of a process its maps.
+    """Writes the ID maps of a process's user namespace.
 
     Raises:
-        RootlessError: the kernel or the tools refuse.
+        RootlessError: newuidmap or newgidmap failed.
     """
     for tool, arguments in (("newuidmap", users), ("newgidmap", groups)):
         done = subprocess.run(
@@ -88,8 +88,8 @@ def write(pid: int, users: list[str], groups: list[str]) -> None:
         )
         if done.returncode != 0:
             raise RootlessError(
-                f"cannot map users: {tool} said {done.stderr.strip()!r}; check /etc/subuid and /etc/subgid, and that "
-                f"{tool} is setuid root or has its file capability"
+                f"cannot map users: {tool} failed with {done.stderr.strip()!r}; check /etc/subuid and "
+                f"/etc/subgid, and that {tool} is setuid root or has its file capability"
             )
 
 

@@ -1,6 +1,6 @@
-"""The first process inside: makes the mounts that orchd expects of a host, starts it, reaps what it leaves.
+"""The init process of the rootless namespaces: sets up mounts, starts orchd and reaps orphans.
 
-With this process its process namespace ends, and so does everything that orchd has started.
+When it exits, the kernel destroys the PID namespace and kills everything that orchd started.
 """
 
 from __future__ import annotations
@@ -15,20 +15,19 @@ from pathlib import Path
 from orch_agent.rootless import slirp
 from orch_kernel import mounts, process
 
-#: Below the run directory: what holds secrets or speaks of processes, neither of which may outlive us. The sockets
-#: beside them must be seen from outside, where a mount of ours is not.
+#: Subdirectories of the run directory that hold secrets or process state and must not outlive this process. The run
+#: directory itself is not mounted over, because its sockets must be visible outside the namespace.
 IN_MEMORY = ("tasks", "runtime", "network")
-#: Held back by the half outside until there is somebody to pass them on to: to the first process of a namespace a
-#: signal without a handler is lost.
+#: These signals stay blocked until handlers are installed, because the kernel drops unhandled signals to PID 1.
 STOPPING = (signal.SIGTERM, signal.SIGINT)
 _RESTRICTED = mounts.MS_NOSUID | mounts.MS_NODEV
 
 
 def become_root(outside: int) -> None:
-    """Take on the namespace's root, and die with the half outside.
+    """Becomes root in the namespace and arranges to be killed when the parent exits.
 
     Args:
-        outside: the reading end of a pipe that it holds open.
+        outside: the reading end of a pipe that the parent holds open.
     """
     os.setresgid(0, 0, 0)
     os.setgroups([])
@@ -37,11 +36,11 @@ def become_root(outside: int) -> None:
     poller = select.poll()
     poller.register(outside, select.POLLIN)
     if any(events & select.POLLHUP for _, events in poller.poll(0)):
-        raise OSError("the process outside has ended")
+        raise OSError("the parent process has exited")
 
 
 def make_mounts(run_dir: Path) -> None:
-    """Show our own processes, network and name server instead of the host's.
+    """Mounts a private /proc, the tmpfs directories and a resolv.conf that points to slirp4netns.
 
     Raises:
         KernelError, OSError: a mount failed.
@@ -60,7 +59,7 @@ def make_mounts(run_dir: Path) -> None:
 
 
 def run(run_dir: Path, command: Sequence[str], outside: int) -> int:
-    """Do all of it; returns orchd's exit status."""
+    """Sets up the namespaces, runs orchd and returns its exit status."""
     become_root(outside)
     make_mounts(run_dir)
     child = os.fork()
@@ -85,12 +84,12 @@ def run(run_dir: Path, command: Sequence[str], outside: int) -> int:
 
 
 def main(run_dir: Path, command: Sequence[str], outside: int) -> None:
-    """Run, and end the process: never returns."""
+    """Runs orchd and exits with its status. Never returns."""
     code = 1
     try:
         code = run(run_dir, command, outside)
     except BaseException as error:
-        sys.stderr.write(f"orchd: cannot set the namespaces up: {error}\n")
+        sys.stderr.write(f"orchd: cannot set up the namespaces: {error}\n")
     finally:
         sys.stderr.flush()
         os._exit(code)

@@ -1,7 +1,7 @@
-"""The half of an ordinary user's orchd that stays outside of the namespaces, and makes them.
+"""The parent process of a rootless orchd. It creates the namespaces and stays outside them.
 
-It holds no state of the cluster. It maps users, starts slirp4netns, passes signals on, and ends with orchd; should it
-be killed, the kernel ends orchd, and with it every container.
+It holds no cluster state. It writes the ID maps, starts slirp4netns, forwards signals and exits with orchd. If it is
+killed, the kernel kills orchd and every container.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ NAMESPACES = (
 
 
 def command(state_dir: Path, run_dir: Path, arguments: Sequence[str]) -> list[str]:
-    """Command line of this half; `arguments` are orchd's own."""
+    """Returns the command line of the parent process. `arguments` are passed on to orchd."""
     places = ["--state-dir", str(state_dir.absolute()), "--run-dir", str(run_dir.absolute())]
     return [sys.executable, "-I", "-m", "orch_agent.rootless.outside", str(run_dir.absolute()), *arguments, *places]
 
 
 class Outside:
-    """The namespaces of one orchd, from their making to their end.
+    """Creates and owns the namespaces of a rootless orchd.
 
     Args:
-        run_dir: its folder of sockets.
-        arguments: orchd's command line.
+        run_dir: orchd's run directory.
+        arguments: orchd's command-line arguments.
     """
 
     def __init__(self, run_dir: Path, arguments: Sequence[str]) -> None:
@@ -49,10 +49,10 @@ class Outside:
         self._first = 0
 
     def run(self) -> int:
-        """Serve until orchd ends; returns its exit status.
+        """Runs orchd and returns its exit status.
 
         Raises:
-            RootlessError: something is missing here, or another orchd runs.
+            RootlessError: a prerequisite is missing, or another orchd is running.
         """
         users, groups = id_maps.check()
         slirp.check()
@@ -64,8 +64,8 @@ class Outside:
             self._first, pidfd = process.clone3(NAMESPACES)
         except KernelError as error:
             raise RootlessError(
-                f"cannot make namespaces: {error}; the kernel may keep users from it: see the sysctls "
-                "kernel.unprivileged_userns_clone, user.max_user_namespaces and "
+                f"cannot create namespaces: {error}; the kernel may deny this to unprivileged users: check "
+                "the sysctls kernel.unprivileged_userns_clone, user.max_user_namespaces and "
                 "kernel.apparmor_restrict_unprivileged_userns"
             ) from error
         if self._first == 0:
@@ -100,7 +100,7 @@ class Outside:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise RootlessError(
-                f"another orchd uses {self._run_dir}; stop it first, or name another --run-dir"
+                f"another orchd uses {self._run_dir}; stop it first, or use a different --run-dir"
             ) from None
         return lock
 
@@ -109,14 +109,14 @@ class Outside:
             os.kill(self._first, signal.SIGTERM)
 
     def _wait(self, network: subprocess.Popen[bytes]) -> int:
-        """Wait for orchd's end. Without its network it is of no use: then it is ended, to be started again."""
+        """Waits for orchd to exit. Stops it if slirp4netns exits first, because it cannot work without a network."""
         result = 0
         while True:
             pid, status = os.wait()
             code = os.waitstatus_to_exitcode(status)
             if pid == network.pid:
                 network.returncode = code
-                sys.stderr.write(f"orchd: slirp4netns ended (status {code}), so orchd ends; start it again\n")
+                sys.stderr.write(f"orchd: stopping because slirp4netns exited (status {code}); start orchd again\n")
                 result = 1
                 self._pass_on()
             elif pid == self._first:
@@ -125,7 +125,7 @@ class Outside:
 
 
 def main() -> None:
-    """The entry point: RUN-DIR, then orchd's arguments."""
+    """Runs the parent process. The arguments are the run directory followed by orchd's arguments."""
     try:
         sys.exit(Outside(Path(sys.argv[1]), sys.argv[2:]).run())
     except RootlessError as error:

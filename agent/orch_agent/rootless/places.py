@@ -1,4 +1,4 @@
-"""Where an ordinary user's orchd keeps things: the XDG base directory specification's folders."""
+"""The default directories of a rootless orchd, following the XDG Base Directory Specification."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from orch_agent.rootless.errors import RootlessError
 
 
 def state_dir(environment: Mapping[str, str]) -> Path:
-    """What outlives a reboot: $XDG_DATA_HOME/orch, else ~/.local/share/orch.
+    """Returns the state directory: $XDG_DATA_HOME/orch or ~/.local/share/orch.
 
     Raises:
-        RootlessError: neither variable is an absolute path.
+        RootlessError: neither XDG_DATA_HOME nor HOME is an absolute path.
     """
     data = environment.get("XDG_DATA_HOME", "")
     home = environment.get("HOME", "")
@@ -20,19 +20,19 @@ def state_dir(environment: Mapping[str, str]) -> Path:
         return Path(data) / "orch"
     if home.startswith("/"):
         return Path(home) / ".local" / "share" / "orch"
-    raise RootlessError("cannot choose a state folder: HOME is not set; set it, or name one with --state-dir")
+    raise RootlessError("cannot choose a state directory: HOME is not set; set it, or use --state-dir")
 
 
 def run_dir(environment: Mapping[str, str]) -> Path:
-    """Sockets and what must not outlive a reboot: $XDG_RUNTIME_DIR/orch. The command line looks there too.
+    """Returns the run directory, $XDG_RUNTIME_DIR/orch. The CLI looks for sockets there too.
 
     Raises:
-        RootlessError: the variable is no absolute path.
+        RootlessError: the variable is not an absolute path.
     """
     runtime = environment.get("XDG_RUNTIME_DIR", "")
     if not runtime.startswith("/"):
         raise RootlessError(
-            "cannot choose a folder for sockets: XDG_RUNTIME_DIR is not set, which a login makes; log in rather than "
-            "use su (or `loginctl enable-linger USER`), or name a folder in memory with --run-dir"
+            "cannot choose a run directory: XDG_RUNTIME_DIR is not set; log in instead of using su (or run "
+            "`loginctl enable-linger USER`), or specify a tmpfs directory with --run-dir"
         )
     return Path(runtime) / "orch"

@@ -1,7 +1,7 @@
-"""Published ports on the host of an ordinary user: slirp4netns listens, and passes connections into the namespaces.
+"""Publishes ports in rootless mode, where slirp4netns listens on the host and forwards into the namespaces.
 
-What is wanted is compared with what slirp4netns says it does, so that neither a missed change nor a restart of
-anything leaves a port open or closed for long.
+The desired forwards are reconciled with those that slirp4netns reports, so a missed change or a restart is repaired
+automatically.
 """
 
 from __future__ import annotations
@@ -16,37 +16,37 @@ from orch_model.support import logs
 from orch_network.protocol import PublishedPort
 
 log = logs.get("rootless")
-LOOK_INTERVAL_S = 0.2  # a look is a comparison of two sets in memory
+LOOK_INTERVAL_S = 0.2  # Cheap: a check compares two sets in memory.
 RECONCILE_INTERVAL_S = 30.0
 EVERYWHERE = "0.0.0.0"  # noqa: S104 -- what publishing a port without an address means
 UNPRIVILEGED = 1024
-#: Protocol, address of the host, port.
+#: Protocol, host address and port.
 Forward = tuple[str, str, int]
 
 
 def wanted_forwards(ports: Collection[PublishedPort]) -> frozenset[Forward]:
-    """What slirp4netns has to listen on."""
+    """Returns the forwards that slirp4netns needs for the published ports."""
     return frozenset((port.protocol, port.host_ip or EVERYWHERE, port.published) for port in ports)
 
 
 def why_refused(forward: Forward, answer: str) -> str:
-    """A sentence for people about a port that slirp4netns cannot listen on."""
+    """Explains to the user why slirp4netns cannot listen on a port."""
     _, _, port = forward
     if port < UNPRIVILEGED:
         return (
             f"ports below {UNPRIVILEGED} need root: publish a higher one, or as root run "
             f"sysctl net.ipv4.ip_unprivileged_port_start={port}"
         )
-    return f"another program of this host probably listens there ({answer}): stop it, or publish another port"
+    return f"another program on this host probably uses the port ({answer}): stop it, or publish another port"
 
 
 class PortForwarder:
-    """Keeps slirp4netns's forwards equal to the published ports.
+    """Keeps slirp4netns's forwards in sync with the published ports.
 
     Args:
-        api: its socket.
-        published: gives the ports that the node answers at now.
-        tell: is given, by the id of their service, the reasons why ports are not published.
+        api: the slirp4netns API socket.
+        published: returns the currently published ports.
+        tell: called with the reasons why ports could not be published, by service ID.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class PortForwarder:
         self._refused: dict[Forward, str] = {}
 
     async def run(self) -> None:
-        """Goes on until cancelled; containers keep their ports then."""
+        """Reconciles until cancelled. Existing forwards stay in place afterwards."""
         done: frozenset[Forward] | None = None
         done_at = 0.0
         while True:
@@ -73,12 +73,12 @@ class PortForwarder:
                     done, done_at = wanted, time.monotonic()
                     self._tell(self.reasons(published))
                 except (OSError, ValueError) as error:
-                    log.warning("ports.not_forwarded", why=str(error), then="it is tried again")
+                    log.warning("ports.not_forwarded", why=str(error), then="retrying")
                     await asyncio.sleep(1.0)
             await asyncio.sleep(LOOK_INTERVAL_S)
 
     def reasons(self, published: Collection[PublishedPort]) -> dict[str, str]:
-        """Why services are not reached at ports of theirs, by their ids."""
+        """Returns the reasons why ports could not be published, by service ID."""
         reasons: dict[str, str] = {}
         for port in published:
             for forward in wanted_forwards([port]) & self._refused.keys():
@@ -86,10 +86,10 @@ class PortForwarder:
         return reasons
 
     def reconcile(self, wanted: frozenset[Forward]) -> None:
-        """Adds and removes what differs; a port that is refused is told once, and tried again each time.
+        """Adds and removes forwards as needed. A refused port is logged once and retried on every call.
 
         Raises:
-            OSError, ValueError: slirp4netns does not answer.
+            OSError, ValueError: a request to slirp4netns failed.
         """
         present: dict[Forward, int] = {
             (entry["proto"], entry["host_addr"], int(entry["host_port"])): int(entry["id"])

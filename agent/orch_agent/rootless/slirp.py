@@ -1,4 +1,4 @@
-"""slirp4netns: the network of namespaces whose owner may not make links on the host."""
+"""Runs slirp4netns, which connects a network namespace for a user who cannot create interfaces on the host."""
 
 from __future__ import annotations
 
@@ -24,30 +24,31 @@ _MAX_ANSWER_BYTES = 1 << 20
 
 
 def check() -> None:
-    """Find out whether it can run here.
+    """Checks that slirp4netns can run on this host.
 
     Raises:
-        RootlessError: it cannot.
+        RootlessError: it is not installed, or /dev/net/tun is not accessible.
     """
     if shutil.which("slirp4netns") is None:
         raise RootlessError(
-            "cannot make a network: slirp4netns is not installed; install it (Debian and Ubuntu: apt install "
-            "slirp4netns)"
+            "cannot create a network: slirp4netns is not installed; install it (Debian and Ubuntu: apt "
+            "install slirp4netns)"
         )
     if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
         raise RootlessError(
-            "cannot make a network: this user may not open /dev/net/tun; as root run: chmod 666 /dev/net/tun, and "
-            "modprobe tun if it is not there"
+            "cannot create a network: this user cannot open /dev/net/tun; as root run: chmod 666 "
+            "/dev/net/tun (and first modprobe tun if it is missing)"
         )
 
 
 def start(pid: int, api: Path) -> tuple[subprocess.Popen[bytes], int]:
-    """Give the network namespace of a process a link to the outside.
+    """Starts slirp4netns for a process's network namespace.
 
-    Returns the process, and a descriptor: when the last copy of it is closed, slirp4netns ends.
+    Returns:
+        The process and a file descriptor. slirp4netns exits when the last copy of the descriptor is closed.
 
     Raises:
-        RootlessError: it did not come up.
+        RootlessError: slirp4netns did not start.
     """
     api.unlink(missing_ok=True)
     ready_reader, ready_writer = os.pipe2(os.O_CLOEXEC)
@@ -62,7 +63,7 @@ def start(pid: int, api: Path) -> tuple[subprocess.Popen[bytes], int]:
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
-        start_new_session=True,  # a Ctrl-C is for orchd, which still needs the network to end well
+        start_new_session=True,  # Ignore Ctrl-C: orchd needs the network to shut down cleanly.
     )
     os.close(ready_writer)
     os.close(exit_reader)
@@ -74,16 +75,16 @@ def start(pid: int, api: Path) -> tuple[subprocess.Popen[bytes], int]:
         process.kill()
         process.wait()
         os.close(exit_writer)
-        raise RootlessError(f"cannot make a network: slirp4netns did not come up: {log.read_text()[-500:]}")
+        raise RootlessError(f"cannot create a network: slirp4netns did not start: {log.read_text()[-500:]}")
     return process, exit_writer
 
 
 def ask(api: Path, command: str, **arguments: object) -> Any:
-    """Send one command of slirp4netns's API (its README, "API socket") and return what it gives back.
+    """Sends a command to the slirp4netns API (see "API socket" in its README) and returns the result.
 
     Raises:
-        OSError: it does not answer.
-        ValueError: it refuses; the text says why.
+        OSError: slirp4netns does not respond.
+        ValueError: slirp4netns returned an error.
     """
     request: dict[str, object] = {"execute": command}
     if arguments:
@@ -99,4 +100,4 @@ def ask(api: Path, command: str, **arguments: object) -> Any:
     document = json.loads(answer)
     if "error" in document:
         raise ValueError(str(document["error"].get("desc", document["error"])))
-    return document.get("return", document)  # a list of forwards comes without the wrapping
+    return document.get("return", document)  # The list of forwards has no "return" wrapper.

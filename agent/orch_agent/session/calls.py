@@ -1,4 +1,4 @@
-"""Answers the small questions that a manager asks on the session stream."""
+"""Handles the short request-response calls that a manager sends over the session stream."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ log = logs.get("calls")
 
 
 def unix_ms(rfc3339: str) -> int:
-    """Unix milliseconds of an RFC 3339 time; 0 when there is none."""
+    """Converts an RFC 3339 timestamp to Unix milliseconds. Returns 0 if it is not valid."""
     try:
         return int(datetime.fromisoformat(rfc3339).timestamp() * 1000)
     except ValueError:
@@ -37,7 +37,7 @@ def unix_ms(rfc3339: str) -> int:
 
 
 def image_summary(image: ImageInfo, node: NodeFacts, unique_bytes: int = 0) -> calls.ImageSummary:
-    """An image as the control API shows it. Where it came by an index, that stands before its own manifest's digest."""
+    """Summarises an image for the control API. An index digest is listed before the manifest digest."""
     by_manifest = f"@{image.manifest_digest}"
     return calls.ImageSummary(
         id=image.id,
@@ -55,7 +55,7 @@ def image_summary(image: ImageInfo, node: NodeFacts, unique_bytes: int = 0) -> c
 
 
 def call_error(error: Exception) -> calls.CallError:
-    """An exception as it travels in an answer."""
+    """Converts an exception into an error response."""
     match error:
         case ImageNotFound() | NotInRegistry() | VolumeNotFound():
             code = "NOT_FOUND"
@@ -71,7 +71,7 @@ def call_error(error: Exception) -> calls.CallError:
 
 
 class NodeCallHandler:
-    """Serves calls from the node's stores; each in a thread, since stores read disks."""
+    """Handles node calls. Those that read the node's stores run in a thread, because they access the disk."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class NodeCallHandler:
         self._tasks = tasks
 
     async def answer(self, call: calls.NodeCall) -> calls.NodeCallResult:
-        """The answer to a call, or the error in its place."""
+        """Handles a call and returns its result or error."""
         try:
             if call.WhichOneof("call") == "task_stats":
                 stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
@@ -184,5 +184,5 @@ class NodeCallHandler:
                 self._volumes.remove(call.volume_remove.name, users=self._volume_users)
                 result.volume_remove.SetInParent()
             case kind:
-                raise AgentError(f"this node does not know the call {kind}; upgrade it")
+                raise AgentError(f"this node does not support the call {kind}; upgrade it")
         return result

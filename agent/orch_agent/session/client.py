@@ -1,7 +1,7 @@
-"""The agent's session with the leader: one stream, heartbeats, assignments down, statuses up, again after every loss.
+"""Maintains the session with the leader: one stream that carries heartbeats, assignments and task statuses.
 
-The session ends when the stream breaks, when the leader says so, or when an assignment set does not continue from
-what is held; after a back-off the agent attaches again and gets a COMPLETE set. Tasks run on meanwhile.
+The session ends when the stream breaks, when the leader closes it, or when an assignment set is out of sequence. After
+a backoff, the agent reconnects and receives a COMPLETE set. Tasks keep running in the meantime.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from orch_rpc.errors import OrchError
 
 log = logs.get("session")
 MAX_OUTGOING = 256
-ATTACH_WAIT_S = 3.0  # a manager that is cut off refuses nothing, it just does not answer
-MOST_REDIRECTS = 3  # in a row: two managers that each take the other for the leader must not keep an agent busy
+ATTACH_WAIT_S = 3.0  # A partitioned manager never responds, not even with an error.
+MOST_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.
 FAREWELL_WAIT_S = 2.0
-SILENT_PERIODS = 2.5  # heartbeats that a manager may leave unanswered
+SILENT_PERIODS = 2.5  # Heartbeat periods without a message before the session is dropped.
 _Stream = grpc.aio.StreamStreamCall[dispatcher.AgentMessage, dispatcher.ManagerMessage]
 
 
 class SessionHandler(Protocol):
-    """What the rest of the agent does with what comes down the stream."""
+    """Receives the leader's updates about the node and the managers."""
 
     def assignments(self, received: dispatcher.AssignmentSet) -> None:
         """Takes an assignment set.
@@ -45,7 +45,7 @@ class SessionHandler(Protocol):
         """
 
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
-        """A session has begun; a COMPLETE assignment set follows."""
+        """Handles a new session. A COMPLETE assignment set follows."""
 
     def let_go(self, told: dispatcher.TrafficDrained) -> None:
         """Some tasks may be stopped: no node gives them new connections."""
@@ -54,10 +54,10 @@ class SessionHandler(Protocol):
         """The session has ended."""
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
-        """A manager named all managers; empty when it did not."""
+        """Handles a list of all managers. An empty list carries no information."""
 
     def node_changed(self, node: objects.Node) -> None:
-        """The node's own object changed."""
+        """Handles an update of this node's Node object."""
 
     async def call(self, call: node_calls.NodeCall) -> node_calls.NodeCallResult:
         """Answers a small question."""
@@ -68,7 +68,7 @@ class SessionHandler(Protocol):
 
 @dataclass(slots=True)
 class SessionFacts:
-    """What is true of the session now; read by metrics and by the local API."""
+    """The current status of the session, for metrics and the local API."""
 
     connected: bool = False
     sessions: int = 0
@@ -77,17 +77,20 @@ class SessionFacts:
 
 
 class SessionClient:
-    """Keeps a session up until cancelled.
+    """Maintains a session with the leader until cancelled.
 
     Args:
-        node_id: the node.
-        managers: whom to turn to.
-        dial: gives the channel to the manager at an address, which connects on first use; its owner closes it.
-        describe: makes the node's description.
-        reporter: where statuses wait.
-        handler: the rest of the agent.
-        applied: waits until the node's network is as an assignment set says that asks for word, and returns its name.
-        version: of this software.
+        node_id: this node's ID.
+        managers: the managers to try.
+        dial: returns a lazily connected channel to the manager at an address. The caller closes it.
+        describe: returns the node's current description.
+        reporter: holds the task statuses to send.
+        worker: receives assignments.
+        calls: handles short calls.
+        relay: serves streaming calls.
+        handler: receives updates about the node and the managers.
+        applied: waits until the network reflects an assignment set that needs confirmation, and returns its ID.
+        version: the orch version.
     """
 
     def __init__(
@@ -124,15 +127,15 @@ class SessionClient:
         self.facts = SessionFacts()
 
     def describe_again(self) -> None:
-        """Sends the node's description anew: something in it changed."""
+        """Resends the node's description because it has changed."""
         self._description_changed.set()
 
     def try_now(self) -> None:
-        """Something changed that makes an attempt worth while: the pause under way ends."""
+        """Skips the current backoff and reconnects immediately."""
         self._try_now.set()
 
     def announce_stop(self, reason: objects.NodeStopReason.ValueType) -> None:
-        """Tells this leader, and every later one, that the node is about to stop all its tasks."""
+        """Notifies this leader, and every later one, that the node is about to stop all its tasks."""
         self._stop_reason = reason
         self.describe_again()
         self.try_now()
@@ -143,9 +146,9 @@ class SessionClient:
         return description
 
     async def say_farewell(self) -> None:
-        """Tells the manager that this node leaves, and waits a moment until it knows; then there are no more sessions.
+        """Notifies the manager that this node is leaving, waits briefly for delivery, and stops reconnecting.
 
-        Without a session nobody is told: the manager then finds out by itself, as of a node that died.
+        Without a session, the manager eventually marks the node down, as it would after a crash.
         """
         self._leaves.set()
         if self.facts.connected:
@@ -154,7 +157,7 @@ class SessionClient:
                     await self._over.wait()
 
     async def run(self) -> None:
-        """Attaches, serves, and attaches again after each loss; goes to the leader at once when told who leads."""
+        """Runs sessions one after another, and follows redirects to the leader without delay."""
         await self._run_sessions()
         self._over.set()
 
@@ -175,7 +178,7 @@ class SessionClient:
                     self.facts.connected = False
                     self._reporter.session_ended()
                     self._handler.session_lost()
-            log.info("session.ended", manager=address, why=self.facts.last_error, leader=leader or "not told")
+            log.info("session.ended", manager=address, why=self.facts.last_error, leader=leader or "unknown")
             if self._leaves.is_set():
                 return
             if leader and leader != address and redirected < MOST_REDIRECTS:
@@ -192,7 +195,7 @@ class SessionClient:
                 delay_ms = min(delay_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
 
     async def _pause(self, longest_s: float) -> bool:
-        """Waits; True when it was cut short."""
+        """Waits for the backoff to elapse. Returns True if it was interrupted."""
         self._try_now.clear()
         try:
             async with asyncio.timeout(longest_s):
@@ -203,14 +206,14 @@ class SessionClient:
 
     @property
     def channel(self) -> grpc.aio.Channel | None:
-        """The way to the manager that the session is with; None while there is none."""
+        """The channel to the session's manager, or None without a session."""
         return self._channel
 
     async def _one_session(self, address: str) -> None:
         try:
             channel = self._dial(address)
         except OrchError as error:
-            raise _SessionBroken(str(error)) from error  # such as a certificate that has expired
+            raise _SessionBroken(str(error)) from error  # For example, an expired certificate.
         stream = dispatcher_pb2_grpc.DispatcherStub(channel).Attach(None)
         broken: _SessionBroken | None = None
         try:
@@ -218,7 +221,7 @@ class SessionClient:
             self._channel = channel
             await self._serve(stream, channel)
         except* (grpc.aio.AioRpcError, OutOfStep, _SessionBroken) as errors:
-            # Raised in here, the exception would leave wrapped in a group, and end the daemon.
+            # An exception raised in this block would be wrapped in a group and crash the daemon.
             broken = _SessionBroken(_reason(errors), _leader(errors))
         finally:
             self._channel = None
@@ -239,7 +242,7 @@ class SessionClient:
                 await stream.write(dispatcher.AgentMessage(open=opening))
                 first = await stream.read()
         except TimeoutError as error:
-            raise _SessionBroken(f"the manager did not answer in {ATTACH_WAIT_S:g} s") from error
+            raise _SessionBroken(f"the manager did not respond within {ATTACH_WAIT_S:g} s") from error
         if isinstance(first, dispatcher.ManagerMessage) and first.WhichOneof("message") == "end":
             self._told_to_end(first.end)
         if not isinstance(first, dispatcher.ManagerMessage) or first.WhichOneof("message") != "opened":
@@ -297,7 +300,7 @@ class SessionClient:
     def _obey(self, term: int) -> None:
         if term < self.facts.highest_term:
             raise _SessionBroken(
-                f"the manager speaks for term {term}, but term {self.facts.highest_term} has been obeyed"
+                f"the manager is in term {term}, but this node has already seen term {self.facts.highest_term}"
             )
         self.facts.highest_term = term
 
@@ -312,7 +315,7 @@ class SessionClient:
             await asyncio.sleep(max(self._period_ms + jitter_ms, 100) / 1000)
             silent_s = asyncio.get_running_loop().time() - self._heard_at_s
             if silent_s > SILENT_PERIODS * self._period_ms / 1000:
-                raise _SessionBroken(f"the manager has said nothing for {silent_s:.1f} s")
+                raise _SessionBroken(f"no message from the manager for {silent_s:.1f} s")
             sequence += 1
             await outgoing.put(dispatcher.AgentMessage(heartbeat=dispatcher.Heartbeat(sequence=sequence)))
 
@@ -346,14 +349,14 @@ class SessionClient:
     async def _answer(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         message = dispatcher.AgentMessage(call_result=await self._handler.call(call))
         if message.ByteSize() > defaults.REQUEST_BYTES:  # sending it would end the session
-            why = f"the node's answer has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
+            why = f"the node's response has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
             error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=why)
             message.call_result.CopyFrom(node_calls.NodeCallResult(call_id=call.call_id, error=error))
         await outgoing.put(message)
 
 
 class _SessionBroken(Exception):  # noqa: N818 -- named for the condition
-    """The session is over; the message says why, and `leader` who leads, when that was told."""
+    """Raised when the session ends. `leader` is the leader's address, if the manager provided it."""
 
     def __init__(self, why: str, leader: str = "") -> None:
         super().__init__(why)

@@ -1,6 +1,6 @@
-"""Serves the long calls, each on a stream that the agent opens when told to: logs; images pulled, loaded, built.
+"""Serves streaming calls such as logs, image transfers and builds. The agent opens a relay stream for each.
 
-Calls about one running container are served by `orch_agent.containers`.
+Calls that target a running container are served by `orch_agent.containers`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ log = logs.get("relay")
 FIRST_CALL_WAIT_S = 10.0
 MAX_UPLOAD_BYTES = 64 << 30
 LOG_QUEUE_CHUNKS = 16
-#: How often a removal of images says how far it is.
+#: The interval between progress reports while pruning images.
 PRUNE_TELL_S = 2.0
 _Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
@@ -49,15 +49,15 @@ class RelayServer:
 
     Args:
         node: this node.
-        images: the node's images.
-        preparation: knows where logs are.
-        controllers: gives the node's tasks.
-        scratch: folder for uploads.
-        runtime_socket: for calls about containers.
-        workers: do the heavy work on images.
+        images: the node's image store.
+        preparation: provides log paths.
+        controllers: the node's task controllers by task ID.
+        scratch: the directory for uploads.
+        runtime_socket: the supervisor's socket.
+        workers: the pool of image worker processes.
         builds: serves builds.
         peers: fetches images from other nodes.
-        collection: removes images that nothing wants.
+        collection: removes unused images.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class RelayServer:
         self._containers = ContainerCalls(runtime_socket, controllers)
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
-        """Opens the stream and answers what is asked on it; errors go to the caller."""
+        """Opens a relay stream and serves the call on it. Errors are sent to the client."""
         stream = dispatcher_pb2_grpc.RelayStub(channel).Open(None)
         try:
             hello = dispatcher.RelayHello(relay_id=relay_id, node_id=self._node.id)
@@ -107,7 +107,7 @@ class RelayServer:
                     log.exception("relay.failed", error, call=str(first.call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- ours, not logging
                 await _say(stream, calls.RelayOutput(error=failure))
             await stream.done_writing()
-            # Cancelling the call would throw away what is still on its way to the caller.
+            # Cancelling the call would discard output that is still in flight.
             async with asyncio.timeout(LAST_WORD_WAIT_S):
                 while isinstance(await stream.read(), dispatcher.RelayDown):
                     pass
@@ -140,7 +140,7 @@ class RelayServer:
             case "registry_check":
                 login = read_wish(as_wish(call.registry_check.login))
                 if login is None:
-                    raise RelayFailed("INVALID_ARGUMENT", "cannot check a login that names no registry; name one")
+                    raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
                 await asyncio.to_thread(check_login, login)
                 await _say(stream, calls.RelayOutput(result=calls.RelayResult()))
             case "image_import":
@@ -157,7 +157,7 @@ class RelayServer:
             case kind if kind in KINDS:
                 await self._containers.serve(call, stream)
             case kind:
-                raise RelayFailed("UNIMPLEMENTED", f"this node cannot serve the call {kind}; upgrade it")
+                raise RelayFailed("UNIMPLEMENTED", f"this node does not support the call {kind}; upgrade it")
 
     # ---- logs --------------------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class RelayServer:
         listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
         passing = asyncio.create_task(self._pass_logs_on(call, caller), name="logs-lines")
         try:
-            # Who follows a task that says nothing may go away as well.
+            # A client may disconnect while it is following a task that writes nothing.
             await asyncio.wait({listening, passing}, return_when=asyncio.FIRST_COMPLETED)
             if passing.done():
                 passing.result()
@@ -204,7 +204,7 @@ class RelayServer:
         await queue.put(None)
 
     async def _lines_of(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:
-        """The output of one task in chunks."""
+        """Yields a task's log lines in chunks."""
         controller = self._controllers().get(task_id)
         over = controller.output_over if controller is not None else None
         task = controller.task if controller is not None else None
@@ -227,9 +227,9 @@ class RelayServer:
     # ---- images ------------------------------------------------------------------------------------
 
     async def _serve_image_work(self, stream: _Stream, wish: dict[str, object]) -> None:
-        """Takes the upload to a file, has a process of its own do the work, and tells what became of it."""
+        """Saves the upload to a file, runs the job in a worker process and streams its progress and result."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # The process gets ready while the upload comes.
+        # The worker starts up while the upload is being received.
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="upload-") as upload:
                 await _say(stream, calls.RelayOutput(ready=True))
@@ -239,7 +239,7 @@ class RelayServer:
                     await self._tell_image_event(stream, event)
 
     async def _serve_image_save(self, call: calls.ImageSaveCall, stream: _Stream) -> None:
-        """Has a process of its own write the archive, and passes it on as it comes."""
+        """Streams an image archive to the client while a worker process writes it."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         async with self._workers.worker() as worker, archive_pipe(self._scratch) as (path, reader):
 
@@ -259,7 +259,7 @@ class RelayServer:
                 }
                 async for event in events_of(worker, wish):
                     if "images" in event:
-                        await passing  # the archive ends before the result
+                        await passing  # Send the whole archive before the result.
                     await self._tell_image_event(stream, event)
             finally:
                 passing.cancel()
@@ -282,7 +282,7 @@ class RelayServer:
         await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
 
     async def _serve_prune(self, call: calls.ImagePruneCall, stream: _Stream) -> None:
-        """Removes what nothing wants, and tells how far it is, as large images take their time."""
+        """Removes unused images or build cache entries, and reports progress because that can be slow."""
         work = self._collection.prune_build_cache() if call.only_build_cache else self._collection.prune(named=call.all)
         pruning = asyncio.create_task(work, name="image-prune")
         try:
@@ -322,8 +322,8 @@ async def _receive_upload(stream: _Stream, descriptor: int) -> None:
             case "end_of_data":
                 return
             case "cancel":
-                raise RelayFailed("CANCELLED", "the caller went away during the upload")
-    raise RelayFailed("CANCELLED", "the upload broke off; send it again")
+                raise RelayFailed("CANCELLED", "the client disconnected during the upload")
+    raise RelayFailed("CANCELLED", "the upload was interrupted; try again")
 
 
 async def _until_cancelled(stream: _Stream) -> None:

@@ -1,1 +1,1 @@
-"""One task: its configuration and files, its health, and the controller that walks it through its states."""
+"""The life cycle of a single task: its controller, health checks, hooks and persistent record."""

@@ -1,4 +1,4 @@
-"""Limits of block I/O: the devices of the node, by path, as the kernel numbers them."""
+"""Converts block I/O limits to OCI form, resolving device paths to device numbers."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _RATES: Final = {
 
 
 def block_io(limits: types.Limits) -> dict[str, Any]:
-    """``linux.resources.blockIO``.
+    """Returns the ``linux.resources.blockIO`` section.
 
     Raises:
-        TaskFailure: a path is no block device of this node.
+        TaskFailure: a path is not a block device on this node.
     """
     wanted: dict[str, Any] = {"weight": limits.blkio_weight} if limits.blkio_weight else {}
     for device in limits.blkio_devices:
@@ -41,5 +41,5 @@ def _numbers(path: str) -> dict[str, int]:
     except OSError as error:
         raise TaskFailure(f"blkio_config: {path}: {error.strerror}", types.FAILURE_REASON_START) from error
     if not stat.S_ISBLK(status.st_mode):
-        raise TaskFailure(f"blkio_config: {path} is no block device of this node", types.FAILURE_REASON_START)
+        raise TaskFailure(f"blkio_config: {path} is not a block device on this node", types.FAILURE_REASON_START)
     return {"major": os.major(status.st_rdev), "minor": os.minor(status.st_rdev)}

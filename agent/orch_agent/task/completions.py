@@ -44,5 +44,5 @@ class Completions:
     def retain(self, task_ids: Container[str]) -> None:
         """Forgets all other tasks, such as those that were removed while the node was down."""
         for path in list(self._root.glob("*")):
-            if path.name.lstrip(".").partition(".")[0] not in task_ids:  # spares a write in progress
+            if path.name.lstrip(".").partition(".")[0] not in task_ids:  # Keeps a write that is in progress.
                 self.discard(path.name)

@@ -1,4 +1,4 @@
-"""A task's specification as an OCI configuration for the runtime. Pure."""
+"""Converts a task's spec into an OCI configuration for the runtime."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def container_config(
     mounts: Sequence[Mapping[str, Any]],
     node: NodeFacts,
 ) -> dict[str, Any]:
-    """The OCI config.json of a task: the secure defaults, changed by what its service asks for.
+    """Returns a task's OCI config.json: the secure defaults with the service's settings applied.
 
     Raises:
-        TaskFailure: something asked for does not exist (a capability's name, a resource limit's name).
+        TaskFailure: a setting is not valid, such as an unknown capability.
     """
     spec = task.spec.container
     host_network = spec.namespaces.network == "host"
@@ -70,15 +70,15 @@ def container_config(
 
 
 def pids_limit(limits: types.Limits) -> int:
-    """How many processes a task may have; -1: any number."""
+    """Returns the maximum number of processes in a task, or -1 for no limit."""
     return (limits.pids or -1) if limits.HasField("pids") else defaults.PIDS_LIMIT
 
 
 def capabilities(added: Sequence[str], dropped: Sequence[str]) -> list[str]:
-    """The default set with some added and some dropped; names with and without ``CAP_``, and ``ALL``.
+    """Returns the default capabilities with additions and removals. Accepts ``ALL``; the ``CAP_`` prefix is optional.
 
-    As in Docker, dropping ALL leaves just what is added, and adding ALL leaves all but what is dropped.
-    A capability that is both added and dropped is kept.
+    As in Docker, dropping ALL keeps only the added capabilities, and adding ALL keeps all but the dropped ones. A
+    capability that is both added and dropped is kept.
     """
     return list(_chosen_capabilities(tuple(added), tuple(dropped)))
 
@@ -105,10 +105,10 @@ def _capability(name: str) -> str:
 
 
 def seccomp(profile: str, held: Sequence[str]) -> dict[str, Any] | None:
-    """The filter of system calls: of a profile (JSON), the default one for "", none for "unconfined".
+    """Returns the seccomp filter for a JSON profile, the default filter for "", or None for "unconfined".
 
     Raises:
-        TaskFailure: the profile cannot be read.
+        TaskFailure: the profile is not valid.
     """
     if profile == UNCONFINED:
         return None
@@ -124,9 +124,9 @@ def _seccomp(profile: str, held: tuple[str, ...]) -> bytes:
 
 
 def rlimits(ulimits: Sequence[types.Ulimit]) -> list[dict[str, Any]]:
-    """The resource limits of a task: nofile by default, everything else as asked for.
+    """Returns a task's rlimits: the requested ones plus a default for nofile.
 
-    The default for open files is lowered to what the node itself may have; what is asked for is left to the runtime.
+    The default is capped at the node's own limit. Requested limits are passed to the runtime unchanged.
     """
     own_hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     hard = defaults.NOFILE_HARD if own_hard == resource.RLIM_INFINITY else min(defaults.NOFILE_HARD, own_hard)
@@ -138,9 +138,9 @@ def rlimits(ulimits: Sequence[types.Ulimit]) -> list[dict[str, Any]]:
 
 
 def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, Any]:
-    """``linux.resources`` beside pids and devices: memory, CPU and block I/O.
+    """Returns the memory, CPU and block I/O sections of ``linux.resources``.
 
-    A limit of CPUs becomes a quota per 100 ms, a reservation becomes shares (1024 a CPU), as Docker maps them.
+    As in Docker, a CPU limit becomes a quota per 100 ms and a reservation becomes shares (1024 per CPU).
     """
     wanted: dict[str, Any] = {}
     memory: dict[str, int] = {}
@@ -172,7 +172,7 @@ def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, 
 
 
 def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
-    """The user to be resolved inside the container; None for root."""
+    """Returns the user to resolve inside the container, or None for root."""
     return spec.user or image.user or None
 
 
@@ -184,10 +184,10 @@ def _sysctls(spec: specs.ContainerSpec, *, host_network: bool) -> dict[str, str]
 def _with_shm(
     base: list[dict[str, Any]], spec: specs.ContainerSpec, own: Sequence[Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
-    """The default mounts without those that the task replaces, /dev/shm at the size asked for."""
+    """Returns the default mounts that the task does not override, with /dev/shm at the requested size."""
     replaced = {mount["destination"] for mount in own}
     kept = [mount for mount in base if mount["destination"] not in replaced]
-    size = spec.shm_size_bytes or defaults.SHM_SIZE_BYTES  # to tmpfs, 0 would mean unlimited
+    size = spec.shm_size_bytes or defaults.SHM_SIZE_BYTES  # tmpfs treats 0 as unlimited.
     for mount in kept:
         if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
             options = [option for option in mount["options"] if not option.startswith("size=")]

@@ -1,4 +1,4 @@
-"""What a task finds in the files of its secrets and configs: the data, or a template filled in for this task."""
+"""Renders the contents of a task's secret and config files, expanding templates where enabled."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from orch_proto import types_pb2 as types
 
 
 class Contents:
-    """Fills in templates; secrets and configs are named in them by the file that the task has them as.
+    """Renders templates. A template refers to a secret or config by its file name in the task.
 
     Args:
-        task, node: what placeholders speak of.
-        secrets, configs: by id, what the task was given.
+        task, node: provide the placeholder values.
+        secrets, configs: the task's secrets and configs by ID.
     """
 
     def __init__(
@@ -48,10 +48,10 @@ class Contents:
         }
 
     def of(self, stored: objects.Secret | objects.Config) -> bytes:
-        """The contents of the file of a secret or config.
+        """Returns the file contents for a secret or config.
 
         Raises:
-            TaskFailure: its template names a secret or config that the task does not have, is invalid or too large.
+            TaskFailure: the template is not valid, is too large, or refers to something that the task does not use.
         """
         if not stored.spec.templated:
             return stored.spec.data
@@ -64,7 +64,7 @@ class Contents:
             if kind in ("secret", "config"):
                 key = _file_name(key)
                 if key not in values:
-                    why = f"its template asks for the {kind} {key}, which the service does not use"
+                    why = f"its template refers to the {kind} {key}, which the service does not use"
                     raise TaskFailure(f"{name}: {why}; add it to the service", types.FAILURE_REASON_DEPENDENCY)
             value = values.get(key, "")
             inserted += len(value)
@@ -77,7 +77,7 @@ class Contents:
             return files.fill(_text(stored.spec.data), value_of).encode(errors="surrogateescape")
         except TemplateError as error:
             raise TaskFailure(
-                f"{name}: this node knows no placeholder {error}; is it of an older version?",
+                f"{name}: unknown placeholder {error}; this node may need an upgrade",
                 types.FAILURE_REASON_DEPENDENCY,
             ) from error
 

@@ -1,8 +1,8 @@
-"""Walks one task through its states: the part of the agent that decides what happens next to a container.
+"""Drives one task through its states and decides what happens to its container next.
 
-ACCEPTED - PREPARING - READY - STARTING - RUNNING - COMPLETE, SHUTDOWN, FAILED or REJECTED. The states and what they
-promise are Swarm's. Observed state only grows; a task is never started twice. The controller learns of the
-container's end from the runtime's events, and looks for itself when the runtime comes back after an absence.
+The states are Swarm's: ACCEPTED, PREPARING, READY, STARTING, RUNNING, and finally COMPLETE, SHUTDOWN, FAILED or
+REJECTED. The observed state only moves forward, and a task is never started twice. The controller learns of the
+container's exit from runtime events, or from the container list after the runtime reconnects.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ log = logs.get("task")
 _T = TypeVar("_T")
 KILL_WAIT_S = 10.0
 RECORD_RETRY_S = 5.0
-LAST_GRACE_S = 2.0  # what is left at least after pre_stop, as in Kubernetes
+LAST_GRACE_S = 2.0  # The minimum grace period after pre_stop, as in Kubernetes.
 
 
 def now_ms() -> int:
-    """The wall clock, for people and for comparison between nodes: Unix milliseconds."""
+    """Returns the wall-clock time in Unix milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """What controllers share."""
+    """The dependencies shared by all task controllers."""
 
     node_id: str
     runtime: Runtime
@@ -59,13 +59,13 @@ class TaskContext:
 
 
 class TaskController:
-    """One task of this node.
+    """Runs one task on this node.
 
     Args:
-        task: as assigned.
-        around: what controllers share.
-        record: what was remembered of it, when the agent has just started; None for a new task.
-        found: its container as the runtime has it, when the agent has just started.
+        task: the task as assigned.
+        around: the shared dependencies.
+        record: the task's saved record after an agent restart. None for a new task.
+        found: the task's existing container after an agent restart.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class TaskController:
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
 
-    # ---- what comes from outside -------------------------------------------------------------------
+    # ---- queries and events ------------------------------------------------------------------------
 
     @property
     def is_over(self) -> bool:
@@ -115,11 +115,11 @@ class TaskController:
 
     @property
     def needs(self) -> Needs:
-        """What the task needs of what was assigned to the node."""
+        """The networks, secrets and configs that the task uses."""
         return self._needs if self._needs is not None else self._around.preparation.needs(self.task)
 
     def as_it_is(self) -> objects.Task:
-        """The task with its status now."""
+        """Returns a copy of the task with its current status."""
         task = objects.Task()
         task.CopyFrom(self.task)
         task.status.CopyFrom(self.status)
@@ -127,18 +127,18 @@ class TaskController:
 
     @property
     def image_id(self) -> str:
-        """The image that the task runs; empty until it is prepared."""
+        """The ID of the task's image. Empty until the task is prepared."""
         return self.prepared.image_id if self.prepared is not None else ""
 
     def update(self, task: objects.Task) -> None:
-        """The leader changed the task: its desired state, or its limits."""
+        """Applies a new desired state or new limits."""
         if task.desired_state < self.task.desired_state:
-            return  # desired state never goes back
+            return  # The desired state never moves backwards.
         self.task = task
         self._desired_changed.set()
 
     def give_up(self) -> None:
-        """The leader no longer knows the task: stop it."""
+        """Stops the task because it is no longer assigned."""
         gone = objects.Task()
         gone.CopyFrom(self.task)
         gone.desired_state = types.TASK_STATE_REMOVE
@@ -151,22 +151,22 @@ class TaskController:
         await send_signal(self._around.runtime, self.task.id, signal.SIGKILL)
 
     def forget_needs(self) -> None:
-        """Drops the secrets of an ended task. Until a leader knows of the end, a local replacement needs them."""
+        """Drops a finished task's secrets. A local replacement needs them until a leader acknowledges the exit."""
         self._needs = Needs()
         self._around.records.forget_needs(self.task.id)
 
     def container_ended(self, end: ContainerExit) -> None:
-        """The runtime says that the container has ended."""
+        """Records the container's exit."""
         if not self._exit.done():
             self._exit.set_result(end)
 
     def container_vanished(self) -> None:
-        """The runtime does not know the container although it should be running."""
+        """Records an unknown exit status for a started container that the runtime no longer has."""
         if self._started and not self._exit.done():
             self._exit.set_result(ContainerExit(code=None, oom_killed=False, finished_at_unix_ms=now_ms()))
 
     def note_pause(self, *, paused: bool) -> None:
-        """The container was frozen, or goes on; a frozen one answers no health check, and is thawed to be stopped."""
+        """Records a pause or resume. A paused container skips health checks and is resumed before it is stopped."""
         self._paused = paused
         if self.status.state == types.TASK_STATE_RUNNING:
             self.status.paused = paused
@@ -177,7 +177,7 @@ class TaskController:
             self._report()
 
     def note_oom(self) -> None:
-        """The kernel ended a process of the container at its memory limit; if it was the first one, its end follows."""
+        """Records an OOM kill in the container. If it hit the main process, an exit event follows."""
         self._oom_count += 1
         if self.status.state == types.TASK_STATE_RUNNING:
             times = "" if self._oom_count == 1 else f" ({self._oom_count} times)"
@@ -186,7 +186,7 @@ class TaskController:
             self._report()
 
     def note_unpublished(self, why: str) -> None:
-        """A port of its service is not published; told once, at its start or now."""
+        """Records why a port of the service is not published. It appears in the status once the task is running."""
         if why == self._unpublished:
             return
         self._unpublished = why
@@ -194,12 +194,12 @@ class TaskController:
             self._set_message(self._summary, self._notice(), is_warning=self._summary_is_warning)
             self._report()
 
-    # ---- its life ----------------------------------------------------------------------------------
+    # ---- life cycle --------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Lives the task to its end, and puts away what it leaves but its log."""
+        """Runs the task to a final state, then cleans up everything except its log and record."""
         if self.is_over:
-            # The end was written down before the address was given back; the agent may have died in between.
+            # The previous agent may have died after recording the final state but before releasing the address.
             self._around.preparation.release_network(self.task)
             self.output_over.set()
             self._around.report(self.task.id, self.status)
@@ -212,7 +212,7 @@ class TaskController:
         except (LinkLost, LinkRefused) as error:
             self._end_badly(TaskFailure(str(error), types.FAILURE_REASON_START))
         except OSError as error:
-            self._end_badly(TaskFailure(f"cannot keep what the task needs: {error}", types.FAILURE_REASON_START))
+            self._end_badly(TaskFailure(f"cannot write the task's files: {error}", types.FAILURE_REASON_START))
         except Exception as error:
             self._log.exception("task.defect", error)
             self._end_badly(TaskFailure(f"the agent failed: {error!r}", types.FAILURE_REASON_START))
@@ -234,7 +234,7 @@ class TaskController:
             elif self.status.state >= types.TASK_STATE_STARTING or self.task.status.state >= types.TASK_STATE_STARTING:
                 self.status.state = max(self.status.state, self.task.status.state)
                 raise TaskFailure(
-                    "the node lost the container (it was restarted, or its runtime was); how it ended is not known",
+                    "the node lost the container (the node or its runtime was restarted); its exit status is unknown",
                     types.FAILURE_REASON_LOST,
                 )
             elif await self._get_ready():
@@ -250,7 +250,7 @@ class TaskController:
         await self._watch()
 
     async def _get_ready(self) -> bool:
-        """To READY and on to where the leader wants it RUNNING; False when it was stopped on the way."""
+        """Prepares the task and waits until its desired state is RUNNING. Returns False if it was stopped first."""
         if self._needs is None:
             self._needs = self._around.preparation.needs(self.task)
             self._around.records.write_task(self.task, self._needs)
@@ -273,8 +273,8 @@ class TaskController:
         return True
 
     async def _prepare(self) -> PreparedTask:
-        # What was remembered with the task, not what is held now: a new agent holds nothing before the leader speaks,
-        # and what the first try made must be found unchanged.
+        # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
+        # preparation must produce the same result.
         assert self._needs is not None
         return await self._around.preparation.prepare(self.task, self._needs)
 
@@ -282,14 +282,14 @@ class TaskController:
         assert self.prepared is not None
         self.status.ports.extend(ports_in_host_mode(self.task))
         self._step(types.TASK_STATE_STARTING, "starting")
-        # From here on the agent must find out about the container after its own death, whatever the leader knew.
+        # From here on, a restarted agent must look for the container regardless of what the leader knows.
         self._around.records.write_status(self.task.id, self.status)
         await self._start_container()
 
     def _was_about_to_start(self) -> bool:
-        """Whether the agent died just before the runtime had the task.
+        """Returns whether the previous agent died just before the runtime created the container.
 
-        The record says so, and the runtime does not know the container: it remembers a container before it lets it run.
+        The runtime records a container before running it, so a container that it does not know has never run.
         """
         return self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id
 
@@ -310,7 +310,7 @@ class TaskController:
         )
 
     async def _watch(self) -> None:
-        """From the container's start to its end."""
+        """Monitors the container until it exits, becomes unhealthy or must stop."""
         if self.prepared is None:
             self.prepared = await self._around.preparation.recall(self.task)
         if self.status.state < types.TASK_STATE_RUNNING:
@@ -344,17 +344,17 @@ class TaskController:
                 doing.cancel()
 
     async def _after_start(self) -> None:
-        """Runs what the service wants to be run before its task counts as running."""
+        """Runs the post_start hooks, which must succeed before the task counts as running."""
         hooks = self.task.spec.container.post_start
         try:
             await run_hooks(self._around.runtime, self.task.id, "post_start", hooks, defaults.HOOK_TIMEOUT_MS / 1000)
         except TaskFailure:
-            if not await self._ended_within(0):  # then its own end says more
+            if not await self._ended_within(0):  # If the container has exited, its status is more informative.
                 await self._stop()
                 raise
 
     async def _keep_limits(self) -> None:
-        """Gives the container the limits that its task is changed to."""
+        """Applies changes of the task's resource limits to the running container."""
         while True:
             while self.task.limits_version == self.status.limits.version:
                 self._desired_changed.clear()
@@ -368,7 +368,7 @@ class TaskController:
     # ---- health ------------------------------------------------------------------------------------
 
     async def _probe_health(self) -> None:
-        """Probes until the container is unhealthy; for ever when there is no health check."""
+        """Runs health checks until the container is unhealthy. Never returns if there is no health check."""
         assert self.prepared is not None
         plan = self.prepared.health
         if plan is None:
@@ -388,7 +388,7 @@ class TaskController:
             )
             self._note_health()
             if self.health.state == types.HEALTH_STATE_UNHEALTHY:
-                self._report()  # it gets no more traffic while it is being stopped
+                self._report()  # Takes the task out of load balancing while it is being stopped.
                 return
             if self.health.state == types.HEALTH_STATE_HEALTHY and before != types.HEALTH_STATE_HEALTHY:
                 self._running("healthy")
@@ -422,7 +422,7 @@ class TaskController:
             await self._desired_changed.wait()
 
     async def _unless_unwanted(self, work: Coroutine[Any, Any, _T]) -> _T | None:
-        """Does the work, unless the task is no longer wanted before it is done."""
+        """Returns the result of `work`, or cancels it and returns None if the task must stop first."""
         doing = asyncio.get_running_loop().create_task(work)
         unwanted = asyncio.get_running_loop().create_task(self._until_unwanted())
         try:
@@ -435,10 +435,10 @@ class TaskController:
                 await asyncio.wait({doing})
 
     async def _stop(self) -> None:
-        """Out of the balancers, stop signal, grace, SIGKILL; returns when the container has ended."""
+        """Drains connections and stops the container. Returns once it has exited."""
         assert self.prepared is not None
         if self._needs is not None and self._unwanted():
-            # An end that a later agent finds is then known to be a wanted one.
+            # Lets a restarted agent recognise the exit as a requested stop.
             self._around.records.write_task(self.task, self._needs)
         if await self._ended_while_leaving(self.prepared.stop_delay_s):
             return
@@ -456,7 +456,7 @@ class TaskController:
             self._log.warning("task.will_not_die", pid=self.status.container.pid)
 
     async def _ended_while_leaving(self, longest_s: float) -> bool:
-        """Waits until no node and no client needs the task; one that never was in a balancer is not waited for."""
+        """Drains a task that receives traffic, and returns whether its container exited in the meantime."""
         if self.status.state < types.TASK_STATE_RUNNING or self._paused or not self.task.networks:
             return False
         leaving = asyncio.get_running_loop().create_task(self.departure.wait(self.status.container.pid))
@@ -512,19 +512,19 @@ class TaskController:
         self._end(state, "failed" if failed else "rejected")
 
     def _end(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
-        # Sent before the leader is told, so that whoever gets the address next attaches after this.
+        # Detach before reporting, so that the next task with this address attaches afterwards.
         self._around.preparation.release_network(self.task)
         self._step(state, message, notice)
         self._is_written = self._around.records.note_status(self.task.id, self.status)
 
     def _step(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
-        assert state > self.status.state, "observed state only grows"
+        assert state > self.status.state, "the observed state only moves forward"
         self.status.state = state
         self.status.paused = False
         self._set_message(message, notice)
         self.status.timestamp_unix_ms = now_ms()
         self.status.applied_by = self._around.node_id
-        # The leader's audit log has every step of every task; here an operator wants to see what came of it.
+        # The leader's audit log records every transition. Here, only outcomes are logged at info level.
         tell = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
         name = types.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
         tell("task.state", state=name, message=self.status.message, error=self.status.error)
@@ -536,11 +536,11 @@ class TaskController:
         self._around.report(self.task.id, snapshot)
 
     async def _clean_up(self) -> None:
-        """Removes container and root file system; log and record stay until the leader forgets the task."""
+        """Removes the container and its root file system. The log and record stay while the task is assigned."""
         if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
             await asyncio.to_thread(self._around.completions.add, self.task.id)
         while not self._is_written:
-            # Until then the runtime alone would tell the next agent how it ended.
+            # Until the status is saved, the container is the only record of how the task ended.
             await asyncio.sleep(RECORD_RETRY_S)
             self._is_written = self._around.records.note_status(self.task.id, self.status)
         for attempt in range(5):

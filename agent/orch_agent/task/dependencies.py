@@ -1,7 +1,6 @@
-"""What a task needs of what is assigned to its node: networks, secrets and configs. Pure.
+"""The networks, secrets and configs that a task depends on. Performs no I/O.
 
-It is remembered together with the task, so that a start which an agent did not finish can be finished by the next one
-before (or without) hearing from the leader.
+They are saved with the task, so a restarted agent can finish an interrupted start without the leader.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from orch_proto import objects_pb2 as objects
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """The objects that a task names, by id; one that was not delivered is missing here too."""
+    """The objects that a task refers to, by ID. Objects that were not delivered are omitted."""
 
     networks: Mapping[str, objects.Network] = field(default_factory=dict)
     secrets: Mapping[str, objects.Secret] = field(default_factory=dict)
@@ -24,7 +23,7 @@ class Needs:
 
 
 def needs_of(task: objects.Task, held: Holdings) -> Needs:
-    """What a task needs, out of all that the node holds."""
+    """Selects a task's dependencies from the node's assignments."""
     networks = [attachment.network_id for attachment in task.networks]
     secrets = [reference.secret_id for reference in task.spec.container.secrets]
     configs = [use.config_id for use in task.spec.container.configs]
@@ -36,7 +35,7 @@ def needs_of(task: objects.Task, held: Holdings) -> Needs:
 
 
 def to_bytes(needs: Needs) -> bytes:
-    """The form in which needs are kept: the changes of an assignment set."""
+    """Serialises dependencies as an assignment set."""
     kept = dispatcher.AssignmentSet()
     for network in needs.networks.values():
         kept.changes.add().assignment.network.CopyFrom(network)
@@ -48,10 +47,10 @@ def to_bytes(needs: Needs) -> bytes:
 
 
 def from_bytes(data: bytes) -> Needs:
-    """The other way.
+    """Parses the output of `to_bytes`.
 
     Raises:
-        google.protobuf.message.DecodeError: these are not kept needs.
+        google.protobuf.message.DecodeError: the data is not valid.
     """
     items = [change.assignment for change in dispatcher.AssignmentSet.FromString(data).changes]
     return Needs(

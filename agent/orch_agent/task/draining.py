@@ -1,6 +1,7 @@
-"""What a task that is to be stopped waits for: that no node gives it new connections, and that those it has are over.
+"""Drains a task before it stops: waits until it gets no new connections and its existing ones have closed.
 
-The leader says when the nodes have let go. Where it does not, as there is none, the stop delay is waited out.
+The leader reports when all nodes have removed the task from load balancing. Without a leader, the task waits for its
+full stop delay.
 """
 
 from __future__ import annotations
@@ -10,30 +11,30 @@ from pathlib import Path
 from typing import Final
 
 _LOOK_S: Final = 0.05
-#: A larger table has connections in it.
+#: A socket table larger than this is assumed to contain connections.
 _TABLE_BYTES: Final = 1 << 20
 _LISTEN: Final = "0A"
-#: Established, being established, being closed with data on the way (include/net/tcp_states.h).
+#: The states of connections that are established, opening, or closing with data in flight (include/net/tcp_states.h).
 _OPEN: Final = frozenset({"01", "03", "04", "08", "09", "0B"})
 
 
 class Departure:
-    """Whether a task may go: told by the leader, asked by the controller."""
+    """Tracks whether a task has been drained and may be stopped."""
 
     def __init__(self) -> None:
         self._free = asyncio.Event()
         self._at_once = False
 
     def let_go(self, *, at_once: bool) -> None:
-        """No node gives the task new connections; with ``at_once`` nobody misses those that it has."""
+        """Records that the task gets no new connections. With ``at_once``, existing ones need not finish."""
         self._at_once = self._at_once or at_once
         self._free.set()
 
     async def wait(self, pid: int) -> None:
-        """Returns when the task may be stopped. The caller bounds the time.
+        """Waits until the task may be stopped. The caller must apply a timeout.
 
         Args:
-            pid: a process in the task's network.
+            pid: a process in the task's network namespace.
         """
         await self._free.wait()
         while not self._at_once and await asyncio.to_thread(has_clients, pid):  # noqa: ASYNC110 -- the kernel tells nobody
@@ -41,7 +42,7 @@ class Departure:
 
 
 def has_clients(pid: int) -> bool:
-    """Whether anybody is connected by TCP to a port that listens in the network of a process; False if it is gone."""
+    """Returns whether a listening TCP port in a process's network namespace has clients. False if it has exited."""
     listening: set[str] = set()
     connected: set[str] = set()
     for name in ("tcp", "tcp6"):

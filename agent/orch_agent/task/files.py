@@ -1,6 +1,6 @@
-"""The files that a task finds besides its image: hosts, hostname, resolv.conf, secrets and configs.
+"""Writes the files that are added to a task: hosts, hostname, resolv.conf, secrets and configs.
 
-They stand in the task's folder below the node's run directory, which is a tmpfs, so secrets never reach a disk.
+They are stored in the task's directory below the run directory, which is a tmpfs, so secrets never reach a disk.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _DEFAULT_FILE_MODE = 0o444
 
 @dataclass(frozen=True, slots=True)
 class BindFile:
-    """A file of the node that appears at a path inside the task."""
+    """A file on the node that is mounted into the task."""
 
     source: Path
     target: str
@@ -40,13 +40,13 @@ class BindFile:
 
 
 def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str = "") -> str:
-    """Text of /etc/hosts: the usual lines, the service's extra hosts, the task's own name at its addresses.
+    """Returns the task's /etc/hosts: the standard entries, the service's extra hosts and the task's own addresses.
 
     Args:
         task: the task.
-        own_name: its host name.
-        gateway: what ``host-gateway`` stands for: the node's address.
-        host_text: the node's own file, which a task in the node's network has in place of the usual lines.
+        own_name: the task's hostname.
+        gateway: the node's address, which replaces ``host-gateway``.
+        host_text: the node's /etc/hosts, which replaces the standard entries with host networking.
     """
     on_host = task.spec.container.namespaces.network == "host" and bool(host_text.strip())
     lines = [f"{host_text.rstrip()}\n" if on_host else _LOCAL_HOSTS]
@@ -62,10 +62,10 @@ def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str =
 
 
 def resolv_conf(task: objects.Task, host_text: str) -> str:
-    """Text of /etc/resolv.conf: the node's name server at 127.0.0.11; with host networking what the host has.
+    """Returns the task's /etc/resolv.conf, which uses 127.0.0.11, or the host's servers with host networking.
 
-    As with Docker the host's search domains are the task's too, unless it names others, or "." for none. ``ndots:0``
-    has a name without a dot asked for as it is first, so that those of services never go out.
+    As in Docker, the task inherits the host's search domains unless it sets its own, or "." for none. With ``ndots:0``,
+    a name is first looked up without a search domain, so service names never reach external servers.
     """
     spec = task.spec.container
     on_host = spec.namespaces.network == "host"
@@ -84,7 +84,7 @@ def resolv_conf(task: objects.Task, host_text: str) -> str:
 
 
 def _last_line(text: str, key: str) -> list[str]:
-    """The values of a setting of resolv.conf(5), of which the last line counts."""
+    """Returns the values of a resolv.conf(5) setting. Its last occurrence wins."""
     found = [words[1:] for line in text.splitlines() if (words := line.split()) and words[0] == key]
     return found[-1] if found else []
 
@@ -135,7 +135,7 @@ def write_task_files(
 
 
 def _of_host(path: str) -> str:
-    """The text of a file of the node; empty where it has none."""
+    """Returns the contents of a file on the node, or an empty string if it is missing."""
     try:
         return Path(path).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
@@ -143,7 +143,7 @@ def _of_host(path: str) -> str:
 
 
 def remove_task_files(folder: Path) -> None:
-    """Deletes a task's files, its secrets among them."""
+    """Deletes a task's files, including its secrets."""
     shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -165,7 +165,7 @@ def _target(path: str, folder: str) -> str:
 
 def _write_data(folder: Path, name: str, file: types.FileTarget, data: bytes) -> Path:
     folder.mkdir(mode=0o700, exist_ok=True)
-    # The same object may be used twice with other owners or modes: the file's name tells them apart.
+    # An object may be mounted twice with different owners or modes, so both are part of the file name.
     mode = file.mode if file.HasField("mode") else _DEFAULT_FILE_MODE
     path = folder / f"{name}-{file.uid or 0}-{file.gid or 0}-{mode:o}"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -181,6 +181,6 @@ def _number(text: str, what: str) -> int:
         return 0
     if not text.isdecimal():
         raise TaskFailure(
-            f"{what} {text!r} of a secret or config is no number; use a numeric id", types.FAILURE_REASON_DEPENDENCY
+            f"{what} {text!r} of a secret or config is not a number; use a numeric ID", types.FAILURE_REASON_DEPENDENCY
         )
     return int(text)

@@ -1,7 +1,7 @@
-"""Health checks: when to probe and what the results mean, as a pure state machine.
+"""Health checks: a pure state machine that schedules probes and interprets results, and the code that runs them.
 
-The rules are Docker's (``HEALTHCHECK`` in the Dockerfile reference): a failure within the start period does not
-count, one success ends the start period, ``retries`` failures in a row make the container unhealthy.
+The rules are Docker's (``HEALTHCHECK`` in the Dockerfile reference): failures during the start period do not count, one
+success ends the start period, and ``retries`` consecutive failures make the container unhealthy.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from orch_proto import types_pb2 as types
 
 @dataclass(frozen=True, slots=True)
 class HealthPlan:
-    """A health check with every default filled in; times in seconds."""
+    """A health check with all defaults applied. Durations are in seconds."""
 
     command: tuple[str, ...]
     interval_s: float
@@ -27,7 +27,7 @@ class HealthPlan:
 
 @dataclass(frozen=True, slots=True)
 class HealthView:
-    """What is known after the last probe."""
+    """A container's health after the latest probe."""
 
     state: types.HealthState.ValueType = types.HEALTH_STATE_STARTING
     failing_streak: int = 0
@@ -37,9 +37,9 @@ class HealthView:
 def plan_health(
     wanted: types.HealthConfig, image: HealthCheck | None, image_shell: tuple[str, ...] | None
 ) -> HealthPlan | None:
-    """Merges a service's health check with its image's; None when there is none or it is switched off.
+    """Merges a service's health check with its image's. Returns None if there is none or it is disabled.
 
-    A service that names times but no test keeps the image's test, as Docker does.
+    As in Docker, a service that sets only the timing keeps the image's test.
     """
     test = tuple(wanted.test) or (image.test if image else ())
     if not test or test[0] == "NONE":
@@ -76,14 +76,14 @@ def plan_health(
 
 
 def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str, age_s: float) -> HealthView:
-    """What is known after a probe.
+    """Returns the container's health after a probe.
 
     Args:
-        plan: the check.
-        view: what was known before it.
-        passed: the probe ended with exit code 0 in time.
-        output: what it printed.
-        age_s: how long the container had been running when the probe was started.
+        plan: the health check.
+        view: the health before the probe.
+        passed: whether the probe exited with status 0 in time.
+        output: the probe's output.
+        age_s: the container's uptime when the probe started.
     """
     output = output[-defaults.HEALTH_OUTPUT_BYTES :]
     if passed:
@@ -97,11 +97,11 @@ def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str
 
 
 def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
-    """How long to wait before the next probe, counted from the end of the last one (or from the start).
+    """Returns the delay before the next probe, measured from the end of the last probe or from the start.
 
-    The first probe of Docker comes one interval after the start, which keeps every new task waiting for no reason;
-    here the first one comes at once after a tenth of the interval, at most a second, and until the first success
-    probes follow at the start interval if that is shorter.
+    Docker runs the first probe after a full interval, which needlessly delays every new task. Here it runs after a
+    tenth of the interval, and after one second at most. During the start period, probes use the start interval if that
+    is shorter.
     """
     if view.state == types.HEALTH_STATE_STARTING:
         quick_s = min(plan.interval_s, plan.start_interval_s)

@@ -1,4 +1,4 @@
-"""Commands that a service runs in its containers after their start and before their stop."""
+"""Runs a service's post_start and pre_stop hooks."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from orch_proto import types_pb2 as types
 
 
 async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[types.Hook], longest_s: float) -> None:
-    """Runs commands one after the other.
+    """Runs hooks in order.
 
     Args:
-        runtime: has the container.
-        task_id: the container.
-        kind: what they are called in a stack file.
+        runtime: the container runtime.
+        task_id: the container's ID.
+        kind: the hooks' key in the stack file, for error messages.
         hooks: the commands.
-        longest_s: for all of them together.
+        longest_s: the total timeout for all hooks.
 
     Raises:
-        TaskFailure: one failed, or was not done in time; those after it were not run.
+        TaskFailure: a hook failed or timed out. The remaining hooks were skipped.
     """
     ends_at = asyncio.get_running_loop().time() + longest_s
     for hook in hooks:
@@ -41,7 +41,7 @@ async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[t
         except (LinkLost, LinkRefused) as error:
             raise TaskFailure(f"{what}: {error}", types.FAILURE_REASON_START) from error
         if result.timed_out:
-            raise TaskFailure(f"{what}: not done within {longest_s:g} s", types.FAILURE_REASON_START)
+            raise TaskFailure(f"{what}: timed out after {longest_s:g} s", types.FAILURE_REASON_START)
         if result.exit_code:
             said = result.output.strip()[-200:]
             raise TaskFailure(

@@ -6,7 +6,7 @@ from orch_proto.objects_pb2 import Task
 
 
 def task_platform(task: Task) -> str:
-    """The service's platform for this node; empty if it names none, or if its image is pinned by id."""
+    """Returns the service's platform for this node. Empty if none is specified or the image is pinned by ID."""
     pin = task.spec.container.image_digest
     if pin and "@" not in pin:
         return ""

@@ -10,9 +10,9 @@ from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 
 
 def write_init_files(upper: str, lower: Sequence[str]) -> None:
-    """Adds /.dockerenv, by which programs detect a container, and the link /etc/mtab. Idempotent.
+    """Adds Docker's "init layer": /.dockerenv, which programs use to detect a container, and /etc/mtab.
 
-    A file is left out where the image has something in its way.
+    Idempotent. A file is skipped if it conflicts with the image's content.
 
     Args:
         upper: the task's writable layer, not yet mounted.

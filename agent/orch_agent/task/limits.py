@@ -1,4 +1,4 @@
-"""New limits for a container that runs."""
+"""Updates the resource limits of a running container."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orch_runtime.config.resources import read_limits
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LimitsPlan
 
-#: A limit that the task no longer has is lifted, which takes a word of its own.
+#: The values that lift each limit. A removed limit must be reset explicitly.
 _NONE: Final[LimitsPlan] = {
     "memory_bytes": -1,
     "memory_swap_bytes": -1,
@@ -28,10 +28,10 @@ _NONE: Final[LimitsPlan] = {
 
 
 def limits_of(task: objects.Task) -> LimitsPlan:
-    """All limits of a task, those that it does not have included.
+    """Returns all of a task's limits, including explicit values for those that are unset.
 
     Raises:
-        InvalidConfig, TaskFailure: a limit cannot be.
+        InvalidConfig, TaskFailure: a limit is not valid.
     """
     wanted = task.spec.resources
     document = {**resources(wanted.limits, wanted.reservations), "pids": {"limit": pids_limit(wanted.limits)}}
@@ -39,7 +39,7 @@ def limits_of(task: objects.Task) -> LimitsPlan:
 
 
 async def set_limits(runtime: Runtime, task: objects.Task) -> types.LimitsStatus:
-    """Gives a running container the limits of its task, or says why it keeps those that it has."""
+    """Applies a task's limits to its container. On failure, the old limits remain and the status has the error."""
     status = types.LimitsStatus(version=task.limits_version)
     try:
         await runtime.update(task.id, limits_of(task))

@@ -1,4 +1,4 @@
-"""Where a task's mounts come from: volumes, host paths, tmpfs, and the volumes that its image declares."""
+"""Builds a task's mounts: volumes, bind mounts, tmpfs, images and the volumes that its image declares."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class TaskMounts:
 
 
 def bind_file(bind: BindFile) -> OciMount:
-    """A file of the task as an OCI mount. A writable one is a private copy, so the task cannot fill the node."""
+    """Returns the OCI mount for a task file. A writable file is a private copy, so the task cannot fill the node."""
     access = "ro" if bind.read_only else COPY_OPTION
     return {
         "destination": bind.target,
@@ -46,26 +46,26 @@ def bind_file(bind: BindFile) -> OciMount:
 
 
 def with_files(mounts: Sequence[OciMount], files: Sequence[BindFile]) -> tuple[OciMount, ...]:
-    """All mounts of a task in order. Files come last, so that no volume or tmpfs hides a secret or config.
+    """Appends the task's files to its mounts. They come last, so that no volume or tmpfs hides a secret or config.
 
-    A mount at the very path of a file, such as /etc/hosts, replaces that file.
+    A mount at exactly the path of a file, such as /etc/hosts, replaces that file.
     """
     taken = {mount["destination"] for mount in mounts}
     return (*mounts, *(bind_file(file) for file in files if file.target not in taken))
 
 
 def anonymous_name(task_id: str, target: str) -> str:
-    """The name of the volume that stands for an unnamed one of a task; the same each time it is asked for."""
+    """Returns the deterministic name of a task's anonymous volume at `target`."""
     return f"{anonymous_prefix(task_id)}{zlib.crc32(target.encode()):08x}"
 
 
 def anonymous_prefix(task_id: str) -> str:
-    """What the names of all anonymous volumes of a task begin with."""
+    """Returns the name prefix of a task's anonymous volumes."""
     return f"{ANONYMOUS_PREFIX}{task_id}-"
 
 
 def mounts_volume(task: objects.Task, volume: str, node: NodeFacts) -> bool:
-    """Whether the volume of that name is the task's, by its specification or because its image declares one."""
+    """Returns whether a task mounts a volume, through either its spec or its image."""
     return volume.startswith(anonymous_prefix(task.id)) or any(
         mount.type == types.MOUNT_TYPE_VOLUME and expand(mount.source, task, node) == volume
         for mount in task.spec.container.mounts
@@ -116,13 +116,13 @@ def make_mounts(
     mounted: Mapping[str, Path],
     binds: Mapping[int, BindSource],
 ) -> TaskMounts:
-    """Makes the volumes that the task needs and lists its mounts, in the order of their targets.
+    """Creates the task's volumes and returns its mounts, sorted by target.
 
-    `mounted` has the mount points of images and of volumes with driver options, by target.
-    `binds` has the checked sources of bind mounts, by position among the task's mounts.
+    `mounted` has the mount points of images and of volumes with driver options, by target. `binds` has the checked
+    sources of bind mounts, by position among the task's mounts.
 
     Raises:
-        TaskFailure: a source is missing or cannot be used.
+        TaskFailure: a source is missing or not usable.
     """
     mounts: dict[str, OciMount] = {}
     anonymous = []
@@ -199,17 +199,18 @@ def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> Oc
 
 
 def _check_subpath(folder: str, subpath: str, what: str) -> None:
-    """Say early and in words what the runtime would refuse; where links lead is for the runtime to see to.
+    """Checks a subpath early to give a clear error. The runtime is responsible for resolving links safely.
 
     Raises:
-        TaskFailure: nothing is there.
+        TaskFailure: the subpath does not exist.
     """
     top = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.close(open_in_root(top, subpath, os.O_PATH))
     except KernelError as error:
         raise TaskFailure(
-            f"{what} has no {subpath} ({os.strerror(error.number)}); make it first, by a task with the whole volume",
+            f"{what} has no {subpath} ({os.strerror(error.number)}); create it first from a task that mounts "
+            "the whole volume",
             types.FAILURE_REASON_MOUNT,
         ) from error
     finally:

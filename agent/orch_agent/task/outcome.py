@@ -26,7 +26,7 @@ def completion_message(end: ContainerExit) -> str:
             types.FAILURE_REASON_OOM,
         )
     if end.code is None:
-        raise TaskFailure("the container ended; how is not known", types.FAILURE_REASON_LOST)
+        raise TaskFailure("the container exited with an unknown status", types.FAILURE_REASON_LOST)
     remark = f"; {OOM_REMARK}" if end.oom_killed else ""
     if end.code != 0:
         reason = types.FAILURE_REASON_SIGNAL if end.code > 128 else types.FAILURE_REASON_EXIT_CODE

@@ -1,6 +1,7 @@
-"""Everything a task needs before its program can run: image, files, volumes, network, the runtime's configuration.
+"""Prepares everything that a task needs to start: its image, files, volumes, network and runtime configuration.
 
-Files are prepared in a thread and the network at the same time; both may be repeated after a restart of the agent.
+Files are prepared in a thread while the network is being attached. Both steps are safe to repeat after an agent
+restart.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ log = logs.get("task")
 
 @dataclass(frozen=True, slots=True)
 class PreparedTask:
-    """A task that could start now. Times in seconds."""
+    """A task that is ready to start. Durations are in seconds."""
 
     image_id: str
     request: ContainerRequest
@@ -67,7 +68,7 @@ class PreparedTask:
 
 @dataclass(frozen=True, slots=True)
 class _Files:
-    """What the thread made."""
+    """The result of preparing a task's file systems."""
 
     image: ImageInfo
     rootfs: OverlayRootfs
@@ -78,10 +79,10 @@ class _Files:
 
 
 def stop_signal(task: objects.Task, image: ImageConfig) -> int:
-    """The number of the signal that asks the task to stop.
+    """Returns the number of the task's stop signal.
 
     Raises:
-        TaskFailure: there is no signal of that name.
+        TaskFailure: the signal name is unknown.
     """
     name = task.spec.container.stop_signal or image.stop_signal or defaults.STOP_SIGNAL
     with contextlib.suppress(InvalidConfig):
@@ -91,10 +92,10 @@ def stop_signal(task: objects.Task, image: ImageConfig) -> int:
 
 
 def log_options(task: objects.Task, path: Path) -> LogOptions | None:
-    """Where and how the container's output is kept; None for the driver ``none``.
+    """Returns the container's log settings, or None for the ``none`` driver.
 
     Raises:
-        TaskFailure: the driver or an option cannot be used.
+        TaskFailure: the driver or an option is not valid.
     """
     driver = task.spec.log_driver
     if driver.name == "none":
@@ -116,34 +117,34 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
 
 
 def parse_size(text: str) -> int:
-    """Bytes of a size such as ``10m``.
+    """Converts a size such as ``10m`` to bytes.
 
     Raises:
-        ValueError: the text is no size.
+        ValueError: the text is not a valid size.
     """
     units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
     digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
     if unit not in units or not digits.replace(".", "", 1).isdecimal():
-        raise ValueError(f"{text!r} is no size; write a number with k, m or g")
+        raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
     return int(float(digits) * units[unit])
 
 
 class Preparation:
-    """Makes and removes what tasks need on this node.
+    """Sets up and releases the resources that tasks need on this node.
 
     Args:
-        node: facts for templates.
-        held: gives what is assigned now.
+        node: the node's values for templates.
+        held: returns the current assignments.
         images, snapshots, volumes: the node's stores.
         mount_points: mounts images, and volumes with driver options.
-        network: link to the network process.
-        records: gives each task its folder.
-        log_folder: where logs are kept.
-        host_gateway: address that ``host-gateway`` stands for.
-        pull: brings an image from its registry, with the cluster's login for that, if there is one.
-        fetch: brings an image, by its name and id, from another node.
-        policies: what containers may have beyond their walls.
-        own_folders: where the daemon keeps its state, keys and sockets.
+        network: the link to the network process.
+        records: provides each task's directory.
+        log_folder: the directory for container logs.
+        host_gateway: the address that replaces ``host-gateway``.
+        pull: pulls an image from its registry, with the cluster's credentials if there are any.
+        fetch: fetches an image from another node by name and ID.
+        policies: the privileges that this node allows.
+        own_folders: the directories that hold the daemon's state, keys and sockets.
     """
 
     def __init__(
@@ -181,18 +182,18 @@ class Preparation:
         self._own_folders = own_folders
 
     def log_path(self, task_id: str) -> Path:
-        """The newest file of a task's log."""
+        """Returns the path of a task's current log file."""
         return self._log_folder / task_id / "container.log"
 
     def needs(self, task: objects.Task) -> Needs:
-        """What is assigned now of what a task needs."""
+        """Returns a task's dependencies from the current assignments."""
         return needs_of(task, self._held())
 
     async def prepare(self, task: objects.Task, needs: Needs) -> PreparedTask:
-        """Prepares a task; again with the same needs is fine, and gives the same.
+        """Prepares a task. Idempotent for the same dependencies.
 
         Raises:
-            TaskFailure: something is missing; the message says what, and what to do.
+            TaskFailure: something that the task needs is missing or not valid.
         """
         attaching = asyncio.get_running_loop().create_task(self._attach(task, needs))
         try:
@@ -206,14 +207,14 @@ class Preparation:
         return self._assemble(task, made, netns_path)
 
     async def recall(self, task: objects.Task) -> PreparedTask:
-        """What is needed to go on with a container that runs already."""
+        """Rebuilds the settings needed to monitor and stop a container that is already running."""
         image = await asyncio.to_thread(self._resolve, task)
         return self._assemble(
             task, _Files(image, OverlayRootfs(lower=(), upper="", work=""), (), is_recalled=True), None
         )
 
     def release_network(self, task: objects.Task) -> None:
-        """Asks for the task to be detached; the request is sent before this returns to the loop, and not waited for."""
+        """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
         if task.networks or task.spec.container.namespaces.network != "host":
             detaching = asyncio.get_running_loop().create_task(
                 self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, repeat=True)
@@ -235,18 +236,18 @@ class Preparation:
         self._snapshots.sweep(live)
 
     def sweep_logs(self, known: Collection[str]) -> None:
-        """Removes the logs of tasks that the leader has forgotten; those of ended tasks stay as long as it has them."""
+        """Removes the logs of tasks that the leader no longer knows."""
         if self._log_folder.exists():
             for folder in self._log_folder.iterdir():
                 if folder.name not in known:
                     files.remove_task_files(folder)
 
     def forget(self, task_id: str) -> None:
-        """Removes the last traces of a task that the leader has forgotten: its log."""
+        """Removes the log of a task that is no longer assigned."""
         files.remove_task_files(self._log_folder / task_id)
 
     async def _bring_image(self, task: objects.Task) -> None:
-        """Brings the image if it is not here: from its registry, or from another node."""
+        """Obtains a missing image from its registry or from another node."""
         spec = task.spec.container
         wanted = spec.image_digest or spec.image
         is_local = "@" not in wanted and bool(spec.image_digest)
@@ -265,7 +266,7 @@ class Preparation:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 
     async def _pull_or_fetch(self, task: objects.Task, wanted: str) -> None:
-        """From the registry; if that fails, what is pinned by a digest from a node that has it."""
+        """Pulls an image. If that fails and the image is pinned by digest, fetches it from another node."""
         name = task.spec.container.image
         try:
             await self._pull(wanted, login_of(name, task.stack_id, self._held().secrets.values()), task_platform(task))
@@ -276,11 +277,11 @@ class Preparation:
             if "@" not in wanted:
                 raise
             try:
-                # Under the digest alone: a tag would keep the next deploy from asking the registry what it means then.
+                # Store it by digest only: a local tag would stop the next deploy from querying the registry.
                 await self._fetch(wanted, wanted)
             except ImageError:
                 raise error from None
-            log.warning("image.registry_failed", image=name, why=str(error), instead="another node gave it")
+            log.warning("image.registry_failed", image=name, why=str(error), instead="fetched from another node")
 
     async def _mount_images(self, task: objects.Task) -> dict[str, Path]:
         """Fetches and mounts the images of a task's image mounts; returns their mount points by target."""
@@ -367,7 +368,7 @@ class Preparation:
         prefix = mounts.anonymous_prefix(task.id)
         for volume in self._volumes.list():
             if volume.name.startswith(prefix):
-                with contextlib.suppress(VolumeNotFound):  # `orch volume rm` was quicker
+                with contextlib.suppress(VolumeNotFound):  # Already removed by `orch volume rm`.
                     self._volumes.remove(volume.name)
 
     # ---- network and configuration -----------------------------------------------------------------
@@ -403,7 +404,7 @@ class Preparation:
         return network_protocol.read_attached(answer)
 
     async def _refuse_taken_ports(self, task: objects.Task) -> None:
-        """A port in host mode that a program of this node has would lead nowhere."""
+        """Fails the task if another program on this node uses one of its host-mode ports."""
         ports = [port for port in task.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
         try:
             trials = await try_ports(self._network, ports)
@@ -411,8 +412,8 @@ class Preparation:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
         for trial in trials:
             if trial.holder:
-                why = f"port {describe(trial.port)} of this node is taken by {trial.holder}"
-                raise TaskFailure(f"{why}: end that program, or publish another port", types.FAILURE_REASON_NETWORK)
+                why = f"port {describe(trial.port)} on this node is in use by {trial.holder}"
+                raise TaskFailure(f"{why}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
 
     def _assemble(self, task: objects.Task, made: _Files, netns_path: str | None) -> PreparedTask:
         spec = task.spec.container
@@ -420,7 +421,7 @@ class Preparation:
         arguments = process.arguments(spec, image)
         if not arguments:
             raise TaskFailure(
-                f"image {spec.image} names no program and neither does the service; add a command",
+                f"neither image {spec.image} nor the service specifies a command; add a command",
                 types.FAILURE_REASON_START,
             )
         config = container_config(task, image, arguments, made.mounts, self._node)

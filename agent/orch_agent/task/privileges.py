@@ -1,4 +1,4 @@
-"""A task's privileges on this node: whether the node's policy allows them, and what they make of the configuration."""
+"""Checks a task's privileges against the node's policy and applies them to its OCI configuration."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from orch_proto import types_pb2 as types
 def check_policy(
     task: objects.Task, policy: Policy, node: NodeFacts, own_folders: Collection[str] = ()
 ) -> dict[int, BindSource]:
-    """Refuses what the node's policy does not allow, whatever a manager thought; links in sources are followed.
+    """Enforces the node's policy independently of the manager. Symbolic links in bind sources are resolved.
 
     Args:
-        task: what is to run.
-        policy: what the node allows.
-        node: facts for templates.
-        own_folders: where the daemon keeps its state, keys and sockets.
+        task: the task to check.
+        policy: the node's policy.
+        node: the node's values for templates.
+        own_folders: the directories that hold the daemon's state, keys and sockets.
 
     Returns:
         The checked sources of the bind mounts, by position among the task's mounts. Only these may be mounted.
 
     Raises:
-        TaskFailure: naming the word that the policy lacks, or the container has settings of a newer version.
+        TaskFailure: the policy denies a privilege, or the task uses settings from a newer version.
     """
     spec = task.spec.container
     asked = [
@@ -66,10 +66,10 @@ def _refusal(what: str) -> TaskFailure:
 
 
 def open_up(config: dict[str, Any], task: objects.Task) -> None:
-    """Gives a configuration the devices that the task asks for and, if it is privileged, everything.
+    """Adds the task's devices and host namespaces to a configuration, and unconfines it if the task is privileged.
 
     Raises:
-        TaskFailure: a device is not there.
+        TaskFailure: a device does not exist.
     """
     spec = task.spec.container
     linux = config["linux"]
@@ -96,7 +96,7 @@ def open_up(config: dict[str, Any], task: objects.Task) -> None:
 
 
 def _share_namespaces(config: dict[str, Any], modes: types.NamespaceModes) -> None:
-    """Leaves out the namespaces in whose place the task has the node's, and what would change the node through them."""
+    """Removes the namespaces that the task shares with the node, and the settings that would modify them."""
     shared = {kind for kind in ("pid", "ipc", "uts", "cgroup") if getattr(modes, kind) == "host"}
     config["linux"]["namespaces"] = [each for each in config["linux"]["namespaces"] if each["type"] not in shared]
     if "uts" in shared:
@@ -111,7 +111,7 @@ def _share_namespaces(config: dict[str, Any], modes: types.NamespaceModes) -> No
 
 
 def _device_rule(text: str) -> dict[str, Any]:
-    """``c 189:* rwm`` as the OCI configuration has it."""
+    """Converts a rule such as ``c 189:* rwm`` to OCI form."""
     kind, numbers, access = text.split()
     major, _, minor = numbers.partition(":")
     rule: dict[str, Any] = {"allow": True, "type": kind, "access": access}
@@ -120,9 +120,10 @@ def _device_rule(text: str) -> dict[str, Any]:
 
 
 def _mapped(mapping: types.DeviceMapping) -> Iterator[dict[str, Any]]:
-    """The device of a mapping, or those below the folder that it names."""
+    """Yields the mapped device, or every device below a mapped directory."""
     target = mapping.container_path or mapping.host_path
-    source = Path(privileges.normal_path(mapping.host_path))  # as checked: ".." after a link leads elsewhere
+    # Use the path that was checked: ".." after a link would resolve elsewhere.
+    source = Path(privileges.normal_path(mapping.host_path))
     if source.is_dir():
         for path in sorted(source.rglob("*"))[:MAX_DEVICES]:
             if (found := device_at(path, f"{target}/{path.relative_to(source)}")) is not None:
@@ -131,8 +132,8 @@ def _mapped(mapping: types.DeviceMapping) -> Iterator[dict[str, Any]]:
     found = device_at(source, target)
     if found is None:
         raise TaskFailure(
-            f"device {mapping.host_path} is not there on this node, or is no device; check the path, or constrain the "
-            "service to nodes that have it",
+            f"device {mapping.host_path} does not exist on this node or is not a device; check the path, or "
+            "constrain the service to nodes that have it",
             types.FAILURE_REASON_START,
         )
     yield found

@@ -20,15 +20,15 @@ async def next_view(
     age_s: Callable[[], float],
     is_paused: Callable[[], bool],
 ) -> HealthView:
-    """Waits until the next probe is due, and returns what it makes of the last view.
+    """Waits until the next probe is due, runs it and returns the new health.
 
     Args:
         runtime: runs the probe.
-        container_id: where.
+        container_id: the container to probe.
         plan: the health check.
-        view: what was known.
-        age_s: seconds since the container's start.
-        is_paused: whether it is frozen now: it answers nothing then, and is not asked.
+        view: the health before the probe.
+        age_s: returns the container's uptime.
+        is_paused: returns whether the container is paused. A paused container is not probed.
     """
     while True:
         await asyncio.sleep(next_probe_in_s(plan, view, age_s()))
@@ -44,10 +44,10 @@ async def next_view(
                 reap=True,
             )
         except LinkLost:
-            continue  # the runtime is being restarted: no answer is no failure
+            continue  # The runtime is restarting, which does not count as a failed probe.
         except LinkRefused as error:
             passed, output = False, str(error)
         else:
             passed = probe.exit_code == 0 and not probe.timed_out
-            output = probe.output if not probe.timed_out else f"no answer in {plan.timeout_s:g} s"
+            output = probe.output if not probe.timed_out else f"timed out after {plan.timeout_s:g} s"
         return after_probe(plan, view, passed=passed, output=output, age_s=age)

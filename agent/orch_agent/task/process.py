@@ -1,7 +1,6 @@
-"""What a task's program is started with: its arguments and its environment. Pure.
+"""Computes the arguments, hostname and environment of a task's main process. Performs no I/O.
 
-The rules are Docker's: an entrypoint of the service drops the image's CMD; the service's variables win over the
-image's.
+As in Docker, a service's entrypoint discards the image's CMD, and the service's variables override the image's.
 """
 
 from __future__ import annotations
@@ -16,25 +15,25 @@ DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def arguments(spec: specs.ContainerSpec, image: ImageConfig) -> tuple[str, ...]:
-    """The argument list; empty when neither the service nor the image names a program."""
+    """Returns the command line. Empty if neither the service nor the image specifies a command."""
     entrypoint = tuple(spec.entrypoint) if spec.entrypoint_set else (image.entrypoint or ())
     inherited = () if spec.entrypoint_set else (image.cmd or ())
     return (*entrypoint, *(spec.args if spec.args_set else inherited))
 
 
 def hostname(task: objects.Task, node: NodeFacts) -> str:
-    """The task's host name: the service's, else as in Docker the node's in its network, or part of the task's id."""
+    """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
     given = expand(task.spec.container.hostname, task, node)
     return given or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
 
 
 def short_id(task_id: str) -> str:
-    """As much of a task's id as people are shown."""
+    """Returns the abbreviated task ID that users see."""
     return task_id[:12]
 
 
 def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list[str]:
-    """The variables, ``NAME=value``, later ones winning; HOME is left to the runtime, which knows the user."""
+    """Returns the environment as ``NAME=value`` entries. The runtime sets HOME, because it resolves the user."""
     spec = task.spec.container
     variables = {"PATH": DEFAULT_PATH, "HOSTNAME": hostname(task, node)}
     if spec.tty:

@@ -1,8 +1,7 @@
-"""What the agent remembers of a task across its own death: the task as assigned, what it needs, its last status.
+"""Saves each task's assignment, dependencies and latest status, so that they survive an agent restart.
 
-Records live below the run directory (a tmpfs): they are gone after a reboot of the node, as are the containers they
-speak of. A task whose record is gone although the leader knows that it had started is reported as lost, never started
-a second time.
+Records are stored in the run directory, a tmpfs, so they disappear on reboot along with the containers. If the leader
+knows that a task has started but its record is gone, the task is reported as lost and never started again.
 """
 
 from __future__ import annotations
@@ -33,17 +32,17 @@ _TOLD = "told"
 
 @dataclass(frozen=True, slots=True)
 class TaskRecord:
-    """A remembered task; the status is None when none was written yet."""
+    """A saved task. The status is None if none has been written yet."""
 
     task: objects.Task
     status: types.TaskStatus | None
     needs: Needs = field(default_factory=Needs)
-    #: Whether a leader has taken note of its end.
+    #: Whether a leader has acknowledged the final status.
     told: bool = False
 
 
 class TaskRecords:
-    """The records of a node's tasks, one folder each; the folder holds the task's other files too."""
+    """Stores task records, one directory per task. The directory also holds the task's other files."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -69,25 +68,25 @@ class TaskRecords:
             log.warning("policy.not_written", why=str(error))
 
     def folder(self, task_id: str) -> Path:
-        """Where a task's record and files are."""
+        """Returns the directory for a task's record and files."""
         return self._root / task_id
 
     def write_task(self, task: objects.Task, needs: Needs) -> None:
-        """Remembers a task as it is assigned, and what it needs."""
+        """Saves a task and its dependencies."""
         folder = self.folder(task.id)
         folder.mkdir(mode=0o700, exist_ok=True)
         _replace(folder / _NEEDS, task_needs.to_bytes(needs))
-        # Last: a folder without it is no record.
+        # Written last, because this file marks the record as complete.
         _replace(folder / _TASK, task.SerializeToString())
 
     def write_status(self, task_id: str, status: types.TaskStatus) -> None:
-        """Remembers the last status of a task whose record is there."""
+        """Saves the status of a task that has a record."""
         _replace(self.folder(task_id) / _STATUS, status.SerializeToString())
 
     def note_status(self, task_id: str, status: types.TaskStatus) -> bool:
-        """As `write_status`, for a task that goes on whether there is room or not; False when there is none.
+        """Saves a status and returns False instead of raising if the write fails.
 
-        A task whose record is gone has nothing to be remembered.
+        Does nothing if the task's record is gone.
         """
         if not self.folder(task_id).exists():
             return True
@@ -99,7 +98,7 @@ class TaskRecords:
         return True
 
     def mark_told(self, task_id: str) -> None:
-        """Remembers that a leader has taken note of a task's end; nothing when there is no record of the task."""
+        """Records that a leader has acknowledged the task's final status. Does nothing if there is no record."""
         with contextlib.suppress(FileNotFoundError):
             (self.folder(task_id) / _TOLD).touch()
 
@@ -109,11 +108,11 @@ class TaskRecords:
         files.remove_secret_files(self.folder(task_id))
 
     def forget(self, task_id: str) -> None:
-        """Removes everything remembered of a task."""
+        """Deletes a task's record and files."""
         files.remove_task_files(self.folder(task_id))
 
     def load(self) -> list[TaskRecord]:
-        """All remembered tasks; what cannot be read is dropped and said so."""
+        """Returns all saved tasks. Unreadable records are logged and deleted."""
         records = []
         for folder in sorted(self._root.iterdir()):
             try:
@@ -145,7 +144,7 @@ def _read_status(path: Path) -> types.TaskStatus | None:
 
 
 def _replace(path: Path, data: bytes) -> None:
-    # Plain calls: four of these stand between the assignment of a task and its start.
+    # Raw system calls for speed: four of these writes happen before a task can start.
     aside = f"{path}.new"
     descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:

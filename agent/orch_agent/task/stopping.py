@@ -1,4 +1,4 @@
-"""What a container that is to end is told. Its end is waited for in any case, so that failures are logged alone."""
+"""Stops a container. Failed steps are only logged, because the container's exit is awaited regardless."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ log = logs.get("task")
 
 
 async def run_last_commands(runtime: Runtime, task: objects.Task, longest_s: float) -> None:
-    """Runs what the service wants to be run before its program is told to end."""
+    """Runs the service's pre_stop hooks."""
     try:
         await run_hooks(runtime, task.id, "pre_stop", task.spec.container.pre_stop, longest_s)
     except TaskFailure as failure:
@@ -20,7 +20,7 @@ async def run_last_commands(runtime: Runtime, task: objects.Task, longest_s: flo
 
 
 async def thaw(runtime: Runtime, task_id: str) -> None:
-    """A frozen program cannot end by itself."""
+    """Resumes a paused container so that it can handle its stop signal."""
     try:
         await runtime.resume(task_id)
     except (LinkRefused, LinkLost) as error:
@@ -28,10 +28,10 @@ async def thaw(runtime: Runtime, task_id: str) -> None:
 
 
 async def send_signal(runtime: Runtime, task_id: str, number: int) -> None:
-    """Signals the container's first process."""
+    """Sends a signal to the container's main process."""
     try:
         await runtime.kill(task_id, number)
     except LinkRefused:
-        return  # it has ended meanwhile
+        return  # The container has already exited.
     except LinkLost as error:
         log.warning("task.signal_unsent", task=task_id, signal=number, why=str(error))

@@ -34,7 +34,7 @@ def id_shift(task: objects.Task, policies: Collection[str]) -> IdShift | None:
 
 
 def shift_files(paths: Iterable[Path], shift: IdShift) -> None:
-    """Gives a task's own files to its users. Idempotent. Their tmpfs cannot be idmapped before Linux 6.3."""
+    """Changes the owners of a task's files to its ID range. Idempotent; tmpfs cannot be idmapped before Linux 6.3."""
     for path in paths:
         status = path.stat()
         if IdShift.containing(status.st_uid) != shift:

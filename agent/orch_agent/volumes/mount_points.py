@@ -92,7 +92,7 @@ class MountPoints:
             for user in _users(folder):
                 if has_ended(user.name):
                     user.unlink()
-            # Whoever holds the lock of an unused mount is removing it.
+            # If an unused mount is locked, it is already being removed.
             if not _users(folder) and not self._locks[folder.name].locked():
                 try:
                     await self._remove(folder)

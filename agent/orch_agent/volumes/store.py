@@ -1,7 +1,7 @@
-"""Named local volumes of a node: folders that outlive the tasks which use them.
+"""Stores a node's named volumes: directories that outlive the tasks that use them.
 
-A volume is made at its first use, and takes over what the image has at that path, with owners and modes, while it is
-still empty (docker's rule; `nocopy` switches it off). On disk: `NAME/_data` beside `NAME/volume.json`.
+A volume is created on first use. As in Docker, an empty volume is populated from the image, including owners and modes,
+unless `nocopy` is set. The layout on disk is `NAME/_data` and `NAME/volume.json`.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ _POPULATING = "populating"
 
 
 class VolumeError(Exception):
-    """Base of what can go wrong with volumes; raised itself when the image's content cannot be taken over."""
+    """The base class of volume errors. Raised directly when a volume cannot be mounted or populated."""
 
 
 class VolumeNotFound(VolumeError):  # noqa: N818 - named for the condition, as in every errors.py
@@ -33,24 +33,24 @@ class VolumeNotFound(VolumeError):  # noqa: N818 - named for the condition, as i
 
 
 class VolumeInUse(VolumeError):  # noqa: N818
-    """Raised when a volume is to be removed although a task mounts it."""
+    """Raised on an attempt to remove a volume that a task has mounted."""
 
 
 class InvalidVolumeName(VolumeError):  # noqa: N818
-    """Raised for a name that could not be a folder's."""
+    """Raised when a volume name is not valid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Volume:
-    """One volume."""
+    """A local volume."""
 
     name: str
-    #: The folder with its content, on the host.
+    #: The host directory that holds the data.
     path: str
     labels: Mapping[str, str]
-    #: RFC 3339.
+    #: The creation time in RFC 3339 format.
     created: str
-    #: Says what is wrong with `volume.json`; empty if it is intact.
+    #: Describes the damage to `volume.json`. Empty if it is intact.
     damage: str = ""
 
 
@@ -72,10 +72,10 @@ def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Call
 
 
 class VolumeStore:
-    """The volumes beneath one folder; safe for several threads and processes."""
+    """The volumes below a directory. Safe for concurrent use by threads and processes."""
 
     def __init__(self, root: Path) -> None:
-        """Open the folder `root`, making it if missing, and sweep what a crash left half made or half removed."""
+        """Creates `root` if necessary and removes staging directories left behind by a crash."""
         self._root = root
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
@@ -93,14 +93,13 @@ class VolumeStore:
         nocopy: bool = False,
         durable: bool = True,
     ) -> Volume:
-        """The volume `name`, made if missing; an existing one keeps its labels.
+        """Returns the volume `name`, creating it if necessary. An existing volume keeps its labels.
 
-        While it is empty and `nocopy` is not set, the content of the folder `image_path` in `image_layers` (topmost
-        first) is copied into it. A damaged description is rewritten. `durable` is off for anonymous volumes, which no
-        task uses after a power loss.
+        Unless `nocopy` is set, an empty volume is populated from `image_path` in `image_layers` (topmost first).
+        Damaged metadata is rewritten. `durable` is off for anonymous volumes, which no task uses after a power loss.
 
         Raises:
-            InvalidVolumeName: the name is not one.
+            InvalidVolumeName: the name is not valid.
             VolumeError: the image's content cannot be copied.
         """
         folder = self._folder(name)
@@ -110,43 +109,43 @@ class VolumeStore:
             elif self._read(name, folder).damage:
                 (folder / _DATA).mkdir(exist_ok=True)
                 _describe(folder, labels or {}, durable=durable)
-        # Copying may take long: other volumes are not made to wait for it.
+        # Copying can be slow, so it locks only this volume.
         if image_layers and image_path and not nocopy:
             with files.locked(folder / ".lock"):
                 self._populate(name, folder, image_layers, image_path, durable=durable)
         return self._read(name, folder)
 
     def inspect(self, name: str) -> Volume:
-        """The volume `name`.
+        """Returns the volume `name`.
 
         Raises:
-            VolumeNotFound: there is none.
+            VolumeNotFound: it does not exist.
         """
         return self._read(name, self._folder(name))
 
     def list(self) -> tuple[Volume, ...]:
-        """All volumes, sorted by name."""
+        """Returns all volumes, sorted by name."""
         found = []
         for folder in sorted(self._root.iterdir()):
             if VOLUME_NAME.match(folder.name):
-                with contextlib.suppress(VolumeNotFound):  # removed meanwhile
+                with contextlib.suppress(VolumeNotFound):  # Removed since the listing.
                     found.append(self._read(folder.name, folder))
         return tuple(found)
 
     def remove(self, name: str, *, users: Callable[[str], Sequence[str]] | None = None) -> None:
-        """Remove a volume with its content.
+        """Removes a volume and its data.
 
         Args:
             name: the volume's name.
-            users: names the tasks that mount a volume; to be left out where its only task is known to have ended.
+            users: returns the tasks that mount a volume. Omit it if the volume's only task has finished.
 
         Raises:
-            VolumeNotFound: there is none.
-            VolumeInUse: a task mounts it.
+            VolumeNotFound: the volume does not exist.
+            VolumeInUse: a task has mounted it.
         """
         folder = self._folder(name)
         trash = self._root / f".staging-{secrets.token_hex(8)}"
-        # Whoever mounts a volume has the lock at first: a task that is not seen here finds a new one.
+        # `ensure` takes the same lock, so a task that this check misses gets a new volume.
         with files.locked(self._root / ".lock"):
             self._read(name, folder)
             using = users(name) if users is not None else ()
@@ -168,7 +167,7 @@ class VolumeStore:
             sync_directory(self._root)
 
     def _populate(self, name: str, folder: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
-        """Copy the image's folder in; a mark stands meanwhile, so that a crash on the way is repaired."""
+        """Copies the image's directory into the volume. A marker file lets the next call redo an interrupted copy."""
         data = folder / _DATA
         mark = folder / _POPULATING
         if mark.exists():
@@ -179,7 +178,7 @@ class VolumeStore:
         try:
             copy_from_image(layers, path, data, on_start=lambda: write_file(mark, b"", durable=durable))
         except PathProblem as error:
-            raise VolumeError(f"volume {name} cannot take over {path} of the image: {error}") from error
+            raise VolumeError(f"cannot populate volume {name} from {path} in the image: {error}") from error
         if durable and mark.exists():
             files.sync_tree(folder)
             remove_file(mark)  # if a power loss brought it back, the next task would wipe the volume
@@ -197,7 +196,7 @@ class VolumeStore:
             )
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             if not folder.is_dir():
-                raise VolumeNotFound(f"no volume {name!r} on this node; list them by orch volume ls") from None
+                raise VolumeNotFound(f"no volume {name!r} on this node; list volumes with orch volume ls") from None
         effect = "the volume keeps its data but has no labels until the next task mounts it"
         report_damage(folder / _DESCRIPTION, effect)
         return Volume(name, str(folder / _DATA), {}, "", damage=f"{folder / _DESCRIPTION} is damaged; {effect}")
@@ -205,7 +204,8 @@ class VolumeStore:
     def _folder(self, name: str) -> Path:
         if not VOLUME_NAME.match(name):
             raise InvalidVolumeName(
-                f"{name[:100]!r} is not a volume's name; begin with a letter or digit, then letters, digits, _ . -"
+                f"{name[:100]!r} is not a valid volume name; use a letter or digit followed by letters, "
+                "digits, _ . or -"
             )
         return self._root / name
 

@@ -1,1 +1,1 @@
-"""All tasks of the node: what is assigned, what is reported, what is found again after a restart."""
+"""Manages all tasks on the node: applies assignments, reports statuses and adopts containers after a restart."""

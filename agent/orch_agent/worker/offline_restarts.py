@@ -1,8 +1,8 @@
-"""What an agent decides by itself while no leader speaks to it. Pure.
+"""Decides which tasks an agent restarts on its own while it has no leader. Performs no I/O.
 
-A task that ended is replaced by the rules that the leader would use (`orch_model.restart`), in its slot and at its
-address; one that waits in READY is let run when its time has come. An end of which a leader has taken note is left to
-the leader: it may have given the slot to another node.
+A finished task is replaced in the same slot and at the same address, following the leader's rules
+(`orch_model.restart`). A task in READY starts once its delay has passed. A task whose final status a leader has
+acknowledged is left alone, because the leader may have moved the slot to another node.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ def _is_wanted(task: objects.Task) -> bool:
 def successors(
     tasks: Sequence[objects.Task], told: Collection[str], *, now_ms: int, new_id: Callable[[], str]
 ) -> list[objects.Task]:
-    """The tasks that take the place of ended ones.
+    """Returns replacements for finished tasks.
 
     Args:
-        tasks: every task of the node, with its status as it is now.
-        told: ids of those of whose end a leader knows.
-        now_ms: Unix milliseconds.
-        new_id: makes ids.
+        tasks: all tasks on the node, with their current statuses.
+        told: the IDs of the tasks whose final status a leader has acknowledged.
+        now_ms: the current time in Unix milliseconds.
+        new_id: generates task IDs.
     """
     made = []
     for present in _by_slot(tasks).values():
@@ -79,10 +79,10 @@ def _successor(old: objects.Task, verdict: restart.RestartDecision, now_ms: int,
 
 
 def whose_turn_has_come(tasks: Sequence[objects.Task], *, alone_since_ms: int, now_ms: int) -> list[str]:
-    """Ids of the tasks that wait in READY and may run now.
+    """Returns the IDs of the READY tasks that may start now.
 
-    A task waits for its delay, and for the old task of its slot. Where that one is not on this node nobody can say
-    whether it has stopped; then the task waits as long as a leader would.
+    A task waits for its restart delay and for the previous task in its slot. If that task is on another node, its state
+    is unknown, so the new task waits as long as a leader would.
     """
     turns = []
     for present in _by_slot(tasks).values():
@@ -99,7 +99,7 @@ def whose_turn_has_come(tasks: Sequence[objects.Task], *, alone_since_ms: int, n
 
 
 def superfluous(tasks: Sequence[objects.Task], own: Collection[str]) -> list[str]:
-    """Ids of own tasks that are too old to be kept: ended, and followed by as many as the restart policy looks at."""
+    """Returns the IDs of finished local replacements that are older than the history the restart policy needs."""
     dropped = []
     for present in _by_slot(tasks).values():
         ended = [task.id for task in present[:-1] if task.id in own and _has_ended(task)]
@@ -109,7 +109,7 @@ def superfluous(tasks: Sequence[objects.Task], own: Collection[str]) -> list[str
 
 
 def as_told(task: objects.Task) -> dispatcher.Replacement:
-    """An own task as the leader is told of it."""
+    """Returns the message that reports a locally created task to the leader."""
     return dispatcher.Replacement(
         task_id=task.id,
         replaces=task.replaces,

@@ -1,6 +1,6 @@
-"""Carries task statuses to the leader: the newest of each task, in batches, until each is acknowledged.
+"""Sends each task's latest status to the leader in batches, until it is acknowledged.
 
-And the tasks that this agent made by itself while there was no leader: they go ahead of their statuses.
+Replacement tasks that the agent created while offline are reported too, ahead of their statuses.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _T = TypeVar("_T")
 
 
 class StatusReporter:
-    """Holds what the leader has not yet acknowledged.
+    """Buffers the updates that the leader has not acknowledged yet.
 
-    One batch is on its way at a time; what comes meanwhile gathers for the next one, so a quiet node reports at once
-    and a busy one in large batches. Only the newest status of a task is kept, since observed state only grows.
+    Only one batch is in flight at a time, so a quiet node reports immediately and a busy node sends large batches. Only
+    a task's latest status is kept, because its observed state only moves forward.
     """
 
     def __init__(self) -> None:
@@ -33,30 +33,30 @@ class StatusReporter:
         self._made_on_its_way: dict[str, dispatcher.Replacement] = {}
         self._batch = 0
         self._changed = asyncio.Event()
-        #: Told the ids of the tasks of whose end the leader has taken note.
+        #: Called with the IDs of the tasks whose final status the leader has acknowledged.
         self.on_end_told: Callable[[Collection[str]], None] = lambda _task_ids: None
 
     def report(self, task_id: str, status: types.TaskStatus) -> None:
-        """Takes a status to be sent."""
+        """Queues a status."""
         self._waiting[task_id] = _shortened(status)
         self._changed.set()
 
     def report_made(self, replacement: dispatcher.Replacement) -> None:
-        """Takes a task to be sent that this agent made; one that replaces another is to come after that one."""
+        """Queues a locally created task. It must be queued after the task that it replaces."""
         self._made[replacement.task_id] = replacement
         self._changed.set()
 
     def forget(self, task_id: str) -> None:
-        """Drops what waits for a task that the leader no longer knows."""
+        """Drops the queued updates of a task that the leader no longer knows."""
         for held in (self._waiting, self._on_its_way, self._made, self._made_on_its_way):
             held.pop(task_id, None)
 
     def is_acknowledged(self, task_id: str) -> bool:
-        """Whether nothing of the task is left to tell."""
+        """Returns whether the leader has acknowledged the task's latest status."""
         return task_id not in self._waiting and task_id not in self._on_its_way
 
     def session_ended(self) -> None:
-        """What was on its way may not have arrived: it is sent again in the next session."""
+        """Requeues the batch in flight, which may not have arrived."""
         self._waiting = {**self._on_its_way, **self._waiting}
         self._made = {**self._made_on_its_way, **self._made}
         self._on_its_way = {}
@@ -64,7 +64,7 @@ class StatusReporter:
         self._changed.set()
 
     def acknowledged(self, batch: int) -> None:
-        """The leader has committed a batch."""
+        """Records that the leader has committed a batch."""
         if batch == self._batch:
             ended = [key for key, status in self._on_its_way.items() if status.state >= types.TASK_STATE_COMPLETE]
             self._on_its_way = {}
@@ -74,16 +74,16 @@ class StatusReporter:
                 self.on_end_told(ended)
 
     async def next_batch(self) -> dispatcher.StatusBatch:
-        """Waits until there is something to send and nothing on its way."""
+        """Waits until updates are queued and no batch is in flight, then returns the next batch."""
         while not (self._waiting or self._made) or self._on_its_way or self._made_on_its_way:
             self._changed.clear()
             await self._changed.wait()
         self._batch += 1
         replacements = _first_batch(self._made.values(), lambda one: one.ByteSize() + self._size_of(one.replaces))
         made = {one.task_id: one for one in replacements}
-        # What a new task replaces is told of in the same batch: only an ended task can be replaced.
+        # Only a finished task can be replaced, so the old task's status must be in the same batch.
         first = {one.replaces: self._waiting[one.replaces] for one in made.values() if one.replaces in self._waiting}
-        # The leader would drop the status of a task that it has not been told of.
+        # The leader would drop the status of a task that it does not know yet.
         ready = (task_id for task_id in {**first, **self._waiting} if task_id in made or task_id not in self._made)
         chosen = first | {task_id: self._waiting[task_id] for task_id in _first_batch(ready, self._size_of)}
         for task_id in chosen:
@@ -107,7 +107,7 @@ def _first_batch(items: Iterable[_T], size_of: Callable[[_T], int]) -> list[_T]:
 
 
 def _shortened(status: types.TaskStatus) -> types.TaskStatus:
-    """Returns the status with bounded text: an error may quote a command or a path of any length."""
+    """Returns the status with long text truncated. An error may quote a command or path of any length."""
     if max(len(status.message), len(status.error)) <= defaults.STATUS_TEXT_LENGTH:
         return status
     short = types.TaskStatus()

@@ -1,4 +1,4 @@
-"""All tasks of the node: a controller for each that is assigned, running containers found again, strays swept up."""
+"""Runs a controller for each assigned task, adopts existing containers and removes stray ones."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ log = logs.get("worker")
 
 
 class Worker:
-    """The tasks of this node.
+    """Manages the tasks on this node.
 
     Args:
-        around: what controllers share.
-        preparation: makes and removes what tasks need.
-        records: what is remembered across restarts.
-        reporter: where statuses go.
-        network: kept told of networks and services.
-        group: owns the controllers.
-        clock_ms: Unix milliseconds.
+        around: the dependencies shared by the controllers.
+        preparation: sets up and releases task resources.
+        records: saves tasks across agent restarts.
+        reporter: sends statuses to the leader.
+        network: receives the assigned networks and services.
+        group: owns the controllers' asyncio tasks. It must be entered before the worker handles any event.
+        clock_ms: returns the current time in Unix milliseconds.
     """
 
     def __init__(
@@ -67,9 +67,9 @@ class Worker:
         self._group = group
         self._clock_ms = clock_ms
         self._lives: dict[str, asyncio.Task[None]] = {}
-        #: When the leader was heard last, on the loop's clock; None while it speaks to us.
+        #: When contact with the leader was lost, on the event loop's clock. None while connected.
         self._lost_at_s: float | None = asyncio.get_running_loop().time()
-        #: Tasks made here that no leader has answered for, and those of whose end one knows.
+        #: Locally created tasks that no leader has accepted yet, and tasks whose final status is acknowledged.
         self._own: set[str] = set()
         self._told: set[str] = set()
         self._life_ended = asyncio.Event()
@@ -78,7 +78,7 @@ class Worker:
 
     @property
     def held(self) -> Holdings:
-        """What is assigned now."""
+        """The current assignments."""
         return self._assignments.held
 
     @property
@@ -89,10 +89,10 @@ class Worker:
     # ---- from the leader ---------------------------------------------------------------------------
 
     def assignments(self, received: dispatcher.AssignmentSet) -> None:
-        """Takes an assignment set; new tasks begin, others get their new desired state.
+        """Applies an assignment set: starts new tasks, updates existing ones and stops removed ones.
 
         Raises:
-            OutOfStep: the set does not continue from what is held.
+            OutOfStep: the set does not apply to the current state.
         """
         delta = self._assignments.apply(received)
         if delta is None:
@@ -105,7 +105,7 @@ class Worker:
         for request in self._network.apply(self.held, delta, confirm=confirm):
             self._group.create_task(_quietly(request))
         if not self._found_again.is_set():
-            return  # what runs already must be known first; then all that is held is taken up at once
+            return  # Existing containers must be adopted first. All assignments are applied after that.
         self._own -= self.held.tasks.keys()
         if delta.complete:
             self._adopt_complete()
@@ -114,13 +114,13 @@ class Worker:
             self._give_up(task_id)
 
     def let_go(self, told: dispatcher.TrafficDrained) -> None:
-        """No node gives some tasks new connections any more."""
+        """Records that all nodes have removed some tasks from load balancing."""
         for task_id in told.task_ids:
             if (controller := self.controllers.get(task_id)) is not None:
                 controller.departure.let_go(at_once=told.at_once)
 
     def session_lost(self) -> None:
-        """The session has ended; the next one begins with a COMPLETE set."""
+        """Handles the end of a session. The next one starts with a COMPLETE set."""
         self._assignments.reset()
         if self._lost_at_s is None:
             self._lost_at_s = asyncio.get_running_loop().time()
@@ -135,12 +135,12 @@ class Worker:
                 self._begin(TaskController(task, self._around))
 
     def _adopt_complete(self) -> None:
-        """After a COMPLETE set: tasks that the leader no longer knows are stopped, final statuses are told again."""
+        """Reconciles with a COMPLETE set: stops unassigned tasks and resends statuses that the leader has missed."""
         self._own -= self.held.tasks.keys()
         for task_id, controller in list(self.controllers.items()):
             task = self.held.tasks.get(task_id)
             if task_id in self._own:
-                # It may not have been told of these yet, or the answer was lost.
+                # The leader has not received this task yet, or its response was lost.
                 self._reporter.report_made(offline_restarts.as_told(controller.task))
                 self._reporter.report(task_id, controller.as_it_is().status)
             elif task is None:
@@ -189,7 +189,7 @@ class Worker:
             await asyncio.wait({life})
         self._abandoned.pop(task_id, None)
         if task_id in self.held.tasks:
-            return  # assigned again meanwhile
+            return  # The task was assigned again in the meantime.
         self.controllers.pop(task_id, None)
         self._lives.pop(task_id, None)
         self._told.discard(task_id)
@@ -205,14 +205,14 @@ class Worker:
 
     @property
     def is_alone(self) -> bool:
-        """Whether no leader has spoken to this node for longer than a change of leader takes."""
+        """Whether the node has been without a leader for longer than an election takes."""
         lost_at_s = self._lost_at_s
         if lost_at_s is None or not self._found_again.is_set():
             return False
         return asyncio.get_running_loop().time() - lost_at_s >= defaults.ALONE_AFTER_MS / 1000
 
     async def stand_in(self) -> None:
-        """Does for this node's slots what the leader would, while there is none."""
+        """Restarts this node's tasks on the leader's behalf whenever the node is offline. Runs until cancelled."""
         was_alone = False
         while True:
             self._life_ended.clear()
@@ -232,7 +232,7 @@ class Worker:
         for task in made:
             old = self.controllers[task.replaces]
             log.info("task.replaced_alone", old=old.task.id, new=task.id, service=task.service_name, slot=task.slot)
-            # Written first: whoever finds the task must know that it is ours.
+            # Save the task first, so that a restarted agent knows it was created locally.
             self._records.write_task(task, old.needs)
             self._make_own(task)
             self._begin(TaskController(task, self._around, record=TaskRecord(task, None, old.needs)))
@@ -244,7 +244,7 @@ class Worker:
         self._reporter.report_made(offline_restarts.as_told(task))
 
     def _drop_own(self, task_id: str) -> None:
-        """Takes an ended task out of the middle of a chain that the leader has not seen yet."""
+        """Removes a finished task from a chain of replacements that the leader has not seen yet."""
         dropped = self.controllers[task_id].task
         for controller in self.controllers.values():
             if controller.task.replaces == task_id:
@@ -283,7 +283,7 @@ class Worker:
     # ---- from the runtime --------------------------------------------------------------------------
 
     def runtime_event(self, message: JsonObject) -> None:
-        """Takes an event of the supervisor."""
+        """Handles an event from the supervisor."""
         event = runtime_protocol.parse_event(message)
         controller = self.controllers.get(event.id) if event is not None else None
         if isinstance(event, runtime_protocol.ExitEvent) and controller is not None:
@@ -292,16 +292,16 @@ class Worker:
             controller.note_oom()
 
     def note_unpublished(self, reasons: Mapping[str, str]) -> None:
-        """Ports of services, by id, are not published on this node: their tasks say why."""
+        """Adds the reasons why ports are not published, given by service ID, to the statuses of the affected tasks."""
         for controller in self.controllers.values():
             if (why := reasons.get(controller.task.service_id)) is not None:
                 controller.note_unpublished(why)
 
     async def runtime_connected(self) -> None:
-        """The supervisor is there (again): what it knows is the truth.
+        """Reconciles the controllers with the supervisor's containers after each connection.
 
         Raises:
-            LinkLost: it went away again.
+            LinkLost: the connection was lost again.
         """
         await self._around.runtime.subscribe()
         containers = await self._around.runtime.containers()
@@ -316,10 +316,10 @@ class Worker:
                 controller.container_vanished()
 
     async def _find_again(self, containers: dict[str, ContainerView]) -> None:
-        """Takes up what a former agent left, then what the leader has assigned meanwhile.
+        """Adopts the previous agent's tasks, then applies the assignments that have arrived since.
 
         Raises:
-            LinkLost: the supervisor went away; nothing lives yet, so the next connection may begin anew.
+            LinkLost: the connection was lost. No controller is running yet, so the next connection can start over.
         """
         for record in sorted(self._records.load(), key=lambda each: each.task.meta.created_at_unix_ms):
             if record.task.id not in self.controllers:
@@ -331,7 +331,7 @@ class Worker:
             self._begin_or_update(list(self.held.tasks))
 
     async def _remove_leftovers(self, containers: dict[str, ContainerView]) -> None:
-        """Removes what an agent that was killed left halfway: steps of builds, root file systems of forgotten tasks."""
+        """Removes the build containers and root file systems that a killed agent left behind."""
         for container_id in containers:
             if step_containers.is_abandoned(container_id):
                 await self._around.runtime.delete_now(container_id)
@@ -340,7 +340,7 @@ class Worker:
 
     def _adopt(self, record: TaskRecord, found: ContainerView | None) -> None:
         if found is not None and found.being_made:
-            found = None  # asked for again, the runtime tells how that start ends
+            found = None  # Repeating the start request returns the outcome of the pending one.
         if record.told:
             self._told.add(record.task.id)
         if record.task.replaces:
@@ -351,7 +351,7 @@ class Worker:
             self.controllers[record.task.id].forget_needs()
 
     async def sweep(self) -> None:
-        """Removes containers without an owner: a start was under way when the agent died, a build was killed."""
+        """Periodically removes containers without an owner, such as those of an interrupted start or a killed build."""
         strays: set[str] = set()
         while True:
             await asyncio.sleep(defaults.RECONCILE_INTERVAL_MS / 1000)
@@ -363,7 +363,7 @@ class Worker:
                     for container_id in now - self.controllers.keys()
                     if not step_containers.is_in_use(container_id)
                 }
-                for container_id in unowned & strays:  # seen twice, so not one that is just being made
+                for container_id in unowned & strays:  # Seen twice, so it is not just being created.
                     log.warning("container.stray_removed", container=container_id)
                     await self._around.runtime.delete(container_id)
                 strays = unowned
@@ -372,7 +372,7 @@ class Worker:
 
 
 async def _quietly(request: asyncio.Task[JsonObject]) -> None:
-    """Waits for a request to the network process; a failure is logged, the next full telling repairs it."""
+    """Awaits a network request and logs any failure. The next full sync repairs it."""
     try:
         await request
     except (LinkLost, LinkRefused) as error:
