@@ -28,7 +28,7 @@ def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
         for attempt in (wrong, "nonsense"):
             refused = playground.orch("cluster", "unlock", stdin=attempt, ok=False)
             assert refused.status
-            assert "the key does not open" in refused.stderr
+            assert "the key does not unlock" in refused.stderr
             assert "cluster lock --show" in refused.stderr
         playground.orch("cluster", "unlock", stdin=key)
         playground.orch("node", "ls")

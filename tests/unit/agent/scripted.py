@@ -1,4 +1,4 @@
-"""A task or a whole worker with scripted parts in place of the runtime and of preparation."""
+"""Scripted replacements for the runtime and for task preparation."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ REQUEST = ContainerRequest({}, OverlayRootfs(("/l",), "/u", "/w"), None, None, N
 
 @dataclass
 class ScriptedRuntime:
-    """Does what a test says and notes what it was asked."""
+    """A fake runtime that follows a script and records its calls."""
 
     refuses: str = ""
     ends_on: tuple[int, ...] = (signal.SIGTERM, signal.SIGKILL)
@@ -39,36 +39,36 @@ class ScriptedRuntime:
     controller: TaskController | None = None
 
     async def run(self, container_id: str, _request: ContainerRequest) -> ContainerView:
-        """Starts, or refuses with the scripted sentence."""
+        """Starts the container, or fails with the scripted error."""
         if self.refuses:
             raise LinkRefused("start_failed", self.refuses)
         self.runs += 1
         return ContainerView(container_id, 4711, now_ms(), None, warnings=self.warnings)
 
     async def kill(self, _container_id: str, number: int) -> None:
-        """The container ends on the signals that the script names."""
+        """Exits the container if the script lists the signal."""
         self.signals.append(number)
         if number in self.ends_on:
             self.end(128 + number)
 
     async def delete(self, _container_id: str) -> None:
-        """Notes it."""
+        """Records the call."""
         self.deleted += 1
 
     async def execute(self, _container_id: str, _command: object, **_options: object) -> ExecResult:
-        """The next scripted exit code; the last one for ever."""
+        """Returns the next scripted exit code. The last one repeats."""
         code = self.probes.pop(0) if len(self.probes) > 1 else self.probes[0]
         return ExecResult(exit_code=code, output=f"probe said {code}")
 
     def end(self, code: int | None, *, oom_killed: bool = False) -> None:
-        """The container ends by itself."""
+        """Makes the container exit on its own."""
         assert self.controller is not None
         self.controller.container_ended(ContainerExit(code, oom_killed, now_ms()))
 
 
 @dataclass
 class ScriptedPreparation:
-    """Prepares at once, never, or not at all."""
+    """A fake preparation that succeeds, hangs or fails."""
 
     failure: TaskFailure | None = None
     never: bool = False
@@ -81,16 +81,16 @@ class ScriptedPreparation:
     prepared_with: list[Needs] = field(default_factory=list)
 
     def needs(self, _task: objects.Task) -> Needs:
-        """What the node holds, as scripted."""
+        """Returns the scripted dependencies."""
         return self.held
 
     async def prepare(self, task: objects.Task, needs: Needs) -> PreparedTask:
-        """As scripted; notes with what."""
+        """Records the dependencies and follows the script."""
         self.prepared_with.append(needs)
         return await self.recall(task)
 
     async def recall(self, _task: objects.Task) -> PreparedTask:
-        """As scripted."""
+        """Returns the scripted settings."""
         if self.never:
             await asyncio.get_running_loop().create_future()
         if self.failure is not None:
@@ -98,17 +98,17 @@ class ScriptedPreparation:
         return PreparedTask("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s, 0.0)
 
     def release_network(self, _task: objects.Task) -> None:
-        """Notes it."""
+        """Records the call."""
         self.detached += 1
 
     async def release(self, _task: objects.Task) -> None:
-        """Notes it."""
+        """Records the call."""
         self.released += 1
 
 
 @dataclass
 class Life:
-    """A task with its surroundings, and what was reported of it."""
+    """A controller with fake dependencies, and the statuses that it has reported."""
 
     controller: TaskController
     runtime: ScriptedRuntime
@@ -117,17 +117,17 @@ class Life:
 
     @property
     def states(self) -> list[str]:
-        """Names of the reported states in order."""
+        """The names of the reported states, in order."""
         return [types.TaskState.Name(status.state).removeprefix("TASK_STATE_") for status in self.reported]
 
     async def until(self, state: types.TaskState.ValueType) -> None:
-        """Waits until the task has come to a state."""
+        """Waits until the task reaches a state."""
         async with asyncio.timeout(5):
             while self.controller.status.state < state:  # noqa: ASYNC110 -- the controller has no event to wait for
                 await asyncio.sleep(0)
 
     def want(self, state: types.TaskState.ValueType) -> None:
-        """The leader changes the desired state."""
+        """Changes the desired state, as the leader would."""
         task = objects.Task()
         task.CopyFrom(self.controller.task)
         task.desired_state = state

@@ -1,4 +1,4 @@
-"""What an agent decides by itself: the rules, and a worker that acts on them."""
+"""Restarting tasks without a leader: the rules, and the worker that applies them."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def made_of(tasks: list[objects.Task], told: set[str] | None = None) -> list[obj
     return offline_restarts.successors(tasks, told or set(), now_ms=NOW_MS, new_id=lambda: next(ids))
 
 
-def test_a_successor_has_the_slot_the_specification_and_the_address_of_the_ended_task() -> None:
-    """All but its id, its state and its count is the old one's; it names the one that it replaces."""
+def test_replacement_inherits_slot_spec_and_address() -> None:
+    """A replacement differs only in ID, state and restart count, and refers to the task that it replaces."""
     old = task("old", state=FAILED)
     old.networks.add(network_id="n", addresses=["10.0.0.5/24"])
     old.spec.container.image = "web:1"
@@ -55,8 +55,8 @@ def test_a_successor_has_the_slot_the_specification_and_the_address_of_the_ended
     assert (made.status.state, made.desired_state) == (types.TASK_STATE_ASSIGNED, RUNNING)
 
 
-def test_a_delay_is_waited_for_in_ready() -> None:
-    """The successor is prepared and runs when its time has come."""
+def test_restart_delay_is_spent_in_ready() -> None:
+    """A replacement is prepared immediately and starts after its delay."""
     old = task("old", state=FAILED)
     old.spec.restart.delay_ms = 5_000
     (made,) = made_of([old])
@@ -65,8 +65,8 @@ def test_a_delay_is_waited_for_in_ready() -> None:
         assert offline_restarts.whose_turn_has_come([old, made], alone_since_ms=NOW_MS, now_ms=at_ms) == turns
 
 
-def test_a_task_whose_predecessor_is_elsewhere_waits_as_long_as_a_leader_would() -> None:
-    """Nobody here can say whether the old task has stopped."""
+def test_remote_predecessor_gets_the_full_stop_timeout() -> None:
+    """The node cannot know whether a task on another node has stopped, so it waits as long as a leader would."""
     waiting = task("new", state=READY, desired=READY)
     wait_ms = defaults.OLD_TASK_WAIT_MS
     assert offline_restarts.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms - 1) == []
@@ -83,13 +83,13 @@ def test_a_task_whose_predecessor_is_elsewhere_waits_as_long_as_a_leader_would()
     ],
     ids=lambda kept: kept.id,
 )
-def test_what_did_not_end_by_itself_is_not_replaced(kept: objects.Task) -> None:
-    """A task that runs, was to stop, or was stopped gets no successor."""
+def test_running_and_stopped_tasks_are_not_replaced(kept: objects.Task) -> None:
+    """A task that is running, stopping or stopped gets no replacement."""
     assert made_of([kept]) == []
 
 
-def test_an_end_that_a_leader_knows_of_is_left_to_the_leader() -> None:
-    """It may have given the slot to another node already."""
+def test_acknowledged_exit_is_left_to_the_leader() -> None:
+    """The leader may already have moved the slot to another node."""
     assert made_of([task("old", state=FAILED)], told={"old"}) == []
 
 
@@ -97,10 +97,10 @@ _SOUP = st.lists(st.tuples(st.integers(1, 3), st.sampled_from([192, 384, 512, 57
 
 
 @given(_SOUP, st.integers(0, 3), st.integers(1, 30))
-def test_a_slot_never_has_two_and_never_more_attempts_than_allowed(
+def test_slot_has_one_replacement_and_respects_max_attempts(
     soup: list[tuple[int, int]], most: int, rounds: int
 ) -> None:
-    """Whatever there is and however often it fails: one successor at a time, max_attempts at most."""
+    """A slot has one replacement at a time, and at most max_attempts in total."""
     tasks = [task(f"t{number}", slot, state=state) for number, (slot, state) in enumerate(soup)]  # type: ignore[arg-type]
     for number, each in enumerate(tasks):
         each.meta.created_at_unix_ms += number
@@ -141,7 +141,7 @@ def on_this_node(task_id: str = "t1") -> objects.Task:
 
 
 async def successor_of(node: Node, task_id: str) -> str:
-    """Waits until a task has a successor that runs."""
+    """Waits until a task has a running replacement."""
     async with asyncio.timeout(5):
         while True:
             for controller in node.worker.controllers.values():
@@ -156,8 +156,8 @@ async def crash(node: Node, task_id: str) -> None:
     await node.until(task_id, FAILED)
 
 
-def test_a_worker_alone_replaces_what_fails_and_tells_the_next_leader(tmp_path: Path) -> None:
-    """The successor runs without a leader, and is told of together with the end of what it replaced."""
+def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) -> None:
+    """The replacement runs without a leader and is reported together with the old task's final status."""
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
@@ -180,8 +180,8 @@ def test_a_worker_alone_replaces_what_fails_and_tells_the_next_leader(tmp_path: 
     play(scenario)
 
 
-def test_nothing_is_replaced_while_a_leader_speaks_or_has_just_gone(tmp_path: Path) -> None:
-    """A change of leader is not the hour of the agents."""
+def test_nothing_is_replaced_while_connected_or_during_an_election(tmp_path: Path) -> None:
+    """A leader change does not trigger local restarts."""
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
@@ -201,8 +201,8 @@ def test_nothing_is_replaced_while_a_leader_speaks_or_has_just_gone(tmp_path: Pa
     play(scenario)
 
 
-def test_what_was_replaced_alone_outlives_the_agent(tmp_path: Path) -> None:
-    """The next agent finds the successor and goes on; a leader that takes it in keeps it, one that refuses stops it."""
+def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
+    """The next agent adopts the replacement, which keeps running if the leader accepts it and stops otherwise."""
 
     async def first() -> str:
         async with asyncio.TaskGroup() as group:
@@ -252,8 +252,8 @@ def test_what_was_replaced_alone_outlives_the_agent(tmp_path: Path) -> None:
     play(scenario)
 
 
-def test_an_end_that_was_told_stays_told_over_a_restart_of_the_agent(tmp_path: Path) -> None:
-    """The leader sees to that slot; the next agent does not, however long it is alone."""
+def test_acknowledgement_survives_an_agent_restart(tmp_path: Path) -> None:
+    """A restarted agent leaves an acknowledged task's slot to the leader, however long it is offline."""
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
@@ -276,8 +276,8 @@ def test_an_end_that_was_told_stays_told_over_a_restart_of_the_agent(tmp_path: P
     assert TaskRecords(tmp_path).load()[0].told
 
 
-def test_a_long_chain_of_failures_alone_stays_short(tmp_path: Path) -> None:
-    """Only the last ended tasks of a slot are kept; the chain still begins at the task that the leader knows."""
+def test_offline_task_history_is_limited(tmp_path: Path) -> None:
+    """Only a slot's latest finished tasks are kept, and the chain still starts at the task that the leader knows."""
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:

@@ -1,4 +1,4 @@
-"""What the leader has assigned, as sets change it."""
+"""Applying assignment sets."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def remove(task_id: str) -> dispatcher.AssignmentChange:
     )
 
 
-def test_a_complete_set_replaces_what_is_held() -> None:
-    """After a COMPLETE set exactly its tasks are held, and the delta names those that are gone."""
+def test_complete_set_replaces_all_assignments() -> None:
+    """After a COMPLETE set, only its tasks are assigned, and the delta lists the removed ones."""
     assignments = Assignments()
     assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="1", changes=[put("a"), put("b")]))
     delta = assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="2", changes=[put("b"), put("c")]))
@@ -35,8 +35,8 @@ def test_a_complete_set_replaces_what_is_held() -> None:
     assert delta.tasks_removed == {"a"}
 
 
-def test_incremental_sets_must_follow_on() -> None:
-    """An INCREMENTAL set that applies to another state is refused and changes nothing."""
+def test_incremental_sets_must_be_in_sequence() -> None:
+    """An INCREMENTAL set for a different state is rejected and changes nothing."""
     assignments = Assignments()
     assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="1", changes=[put("a")]))
     with pytest.raises(OutOfStep):
@@ -52,8 +52,8 @@ def test_incremental_sets_must_follow_on() -> None:
     assert delta.tasks_removed == {"a"}
 
 
-def test_a_set_in_parts_is_applied_with_its_last_part() -> None:
-    """Nothing of a set in parts counts before the last part, and a broken-off one is forgotten."""
+def test_multipart_set_is_applied_with_its_last_part() -> None:
+    """A multipart set has no effect before its last part, and an interrupted one is discarded."""
     assignments = Assignments()
     assert assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, changes=[put("a")], more=True)) is None
     assert not assignments.held.tasks
@@ -64,8 +64,8 @@ def test_a_set_in_parts_is_applied_with_its_last_part() -> None:
     assert set(assignments.held.tasks) == {"b", "c"}
 
 
-def test_removed_and_put_again_in_one_set_is_an_update() -> None:
-    """A task that one set removes and puts again is held, and not told to be removed."""
+def test_remove_and_add_in_one_set_is_an_update() -> None:
+    """A task that one set removes and adds again stays assigned and is not reported as removed."""
     assignments = Assignments()
     assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="1", changes=[put("a")]))
     delta = assignments.apply(
@@ -77,6 +77,6 @@ def test_removed_and_put_again_in_one_set_is_an_update() -> None:
 
 
 def test_unknown_kinds_are_refused() -> None:
-    """An assignment of a kind that this version does not know is not skipped in silence."""
+    """An assignment of an unknown kind is not silently skipped."""
     with pytest.raises(OutOfStep):
         Assignments().apply(dispatcher.AssignmentSet(type=COMPLETE, changes=[dispatcher.AssignmentChange()]))

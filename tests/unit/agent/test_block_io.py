@@ -1,4 +1,4 @@
-"""Limits of block I/O as the node's kernel is told them."""
+"""Converting block I/O limits to OCI form."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from orch_agent.task.container_config import resources
 from orch_proto.types_pb2 import BlockDeviceLimit, Limits, Resources
 
 
-def test_a_path_that_is_no_disk_is_told(tmp_path: Path) -> None:
-    """A task does not start without the limit that it was to have."""
-    for path, why in ((tmp_path / "none", "No such file"), (Path("/dev/null"), "no block device")):
+def test_invalid_block_device_fails_the_task(tmp_path: Path) -> None:
+    """A task does not start without a limit that it requested."""
+    for path, why in ((tmp_path / "none", "No such file"), (Path("/dev/null"), "not a block device")):
         limits = Limits(blkio_devices=[BlockDeviceLimit(path=str(path), weight=10)])
         with pytest.raises(TaskFailure, match=why):
             resources(limits, Resources())
 
 
-def test_devices_are_numbered() -> None:
-    """A disk is found by its path, and its limits stand under OCI's names."""
+def test_device_paths_are_resolved_to_numbers() -> None:
+    """A device is resolved by path, and its limits use the OCI keys."""
     disks = [path for path in Path("/dev").iterdir() if path.is_block_device()]
     if not disks:
         pytest.skip("this machine has no disk in /dev")

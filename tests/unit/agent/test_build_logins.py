@@ -1,4 +1,4 @@
-"""How the process that builds comes by the cluster's logins."""
+"""How the build process obtains the cluster's registry credentials."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from orch_proto.node_pb2 import RegistryLogin
 
 
 class Manager(RelayServicer):
-    """Has a login for one registry, and refuses another."""
+    """A fake manager that has credentials for one registry and denies another."""
 
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:  # noqa: N802 -- gRPC's name
         if request.reference.startswith("refused/"):
@@ -26,8 +26,8 @@ class Manager(RelayServicer):
         return RegistryLogin(registry="r.example", username=request.node_id, password="pw")
 
 
-def test_a_build_asks_the_daemon_and_that_the_manager(tmp_path: Path) -> None:
-    """Without an answer, for whatever reason, there is none, and the node's own logins are left."""
+def test_build_gets_credentials_through_the_daemon(tmp_path: Path) -> None:
+    """The daemon forwards the request to the manager. On any failure, only the node's own credentials remain."""
 
     async def talk() -> list[Login | None]:
         server = grpc.aio.server()

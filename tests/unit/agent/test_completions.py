@@ -32,7 +32,7 @@ def test_an_unreported_completion_survives_a_reboot(tmp_path: Path, code: int, e
 
 
 def test_completions_of_removed_tasks_are_deleted(tmp_path: Path) -> None:
-    """The folder does not grow with every run."""
+    """The directory does not grow with every run."""
     completions = Completions(tmp_path)
     for task_id in "abc":
         completions.add(task_id)

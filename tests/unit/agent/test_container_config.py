@@ -1,4 +1,4 @@
-"""A task's specification as the runtime's configuration."""
+"""Converting a task's spec into the runtime's configuration."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def task(**container: object) -> objects.Task:
 
 
 def test_arguments_follow_dockers_rules() -> None:
-    """An entrypoint of the service drops the image's CMD; a command keeps the image's entrypoint; [] empties it."""
+    """A service's entrypoint discards the image's CMD, a command keeps the image's entrypoint, and [] clears it."""
     assert process.arguments(specs.ContainerSpec(), IMAGE) == ("/entry", "serve", "-v")
     assert process.arguments(specs.ContainerSpec(args=["x"], args_set=True), IMAGE) == ("/entry", "x")
     assert process.arguments(specs.ContainerSpec(args_set=True), IMAGE) == ("/entry",)
@@ -34,8 +34,8 @@ def test_arguments_follow_dockers_rules() -> None:
     assert process.arguments(both, IMAGE) == ("/own", "a")
 
 
-def test_the_services_variables_win() -> None:
-    """A service's variable replaces the image's, a bare name unsets it, templates are filled in."""
+def test_service_variables_override_the_image() -> None:
+    """A service's variable overrides the image's, a bare name unsets it, and templates are expanded."""
     environment = process.environment(task(env=["A=own", "B", "WHO={{.Task.Slot}}@{{.Node.Hostname}}"]), IMAGE, NODE)
     values = dict(entry.split("=", 1) for entry in environment)
     assert values["A"] == "own"
@@ -46,7 +46,7 @@ def test_the_services_variables_win() -> None:
 
 
 def test_unknown_placeholders_are_left_alone() -> None:
-    """Braces that are not ours may be meant for the program."""
+    """Unknown placeholders are preserved, because the program may interpret them."""
     assert expand("{{.Foo}} {{ .Service.Name }}", task(), NODE) == "{{.Foo}} shop_web"
 
 
@@ -62,7 +62,7 @@ def test_capabilities_are_added_and_dropped() -> None:
 
 
 def test_limits_become_quota_shares_and_memory() -> None:
-    """Half a CPU is 50 ms of 100; a reservation of a CPU is 1024 shares; memory is passed as it is."""
+    """Half a CPU is 50 ms per 100 ms, a reserved CPU is 1024 shares, and memory is passed unchanged."""
     wanted = resources(
         types.Limits(nano_cpus=500_000_000, memory_bytes=64 << 20), types.Resources(nano_cpus=1_000_000_000)
     )
@@ -71,14 +71,14 @@ def test_limits_become_quota_shares_and_memory() -> None:
 
 
 def test_open_files_are_limited_by_default() -> None:
-    """A task without ulimits has a soft limit of 1024 open files, and one it asks for replaces it."""
+    """The soft limit on open files is 1024 unless the task sets its own."""
     assert [limit["soft"] for limit in rlimits([]) if limit["type"] == "RLIMIT_NOFILE"] == [1024]
     own = rlimits([types.Ulimit(name="nofile", soft=99, hard=-1)])
     assert own == [{"type": "RLIMIT_NOFILE", "soft": 99, "hard": (1 << 64) - 1}]
 
 
 def test_every_configuration_compiles() -> None:
-    """What the agent writes, the runtime takes."""
+    """The runtime accepts the configurations that the agent generates."""
     wish = task(
         cap_add=["NET_ADMIN"],
         sysctls={"net.core.somaxconn": "1024"},

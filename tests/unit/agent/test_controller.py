@@ -1,4 +1,4 @@
-"""The life of one task, with a scripted runtime in place of the real one."""
+"""The life cycle of a task, tested against a scripted runtime."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from orch_proto import types_pb2 as types
 from unit.agent.scripted import ScriptedPreparation, ScriptedRuntime, make_life, play
 
 
-def test_a_program_that_ends_well_completes_its_task(tmp_path: Path) -> None:
-    """Every state is reported once and in order, and what the task used is given back."""
+def test_successful_exit_completes_the_task(tmp_path: Path) -> None:
+    """Every state is reported once and in order, and the task's resources are released."""
 
     async def scenario() -> None:
         life = make_life(tmp_path)
@@ -45,17 +45,17 @@ def test_a_program_that_ends_well_completes_its_task(tmp_path: Path) -> None:
         (137, False, types.FAILURE_REASON_SIGNAL, "non-zero exit (137)"),
         (137, True, types.FAILURE_REASON_OOM, "out of memory"),
         (3, True, types.FAILURE_REASON_EXIT_CODE, "non-zero exit (3); out of memory"),
-        (None, False, types.FAILURE_REASON_LOST, "not known"),
+        (None, False, types.FAILURE_REASON_LOST, "unknown status"),
     ],
 )
-def test_how_a_program_failed_is_told(
+def test_failure_details_are_reported(
     tmp_path: Path,
     code: int | None,
     oom_killed: bool,  # noqa: FBT001 -- a parameter of the test
     reason: types.FailureReason.ValueType,
     words: str,
 ) -> None:
-    """A failed task carries its exit code, its reason and a sentence."""
+    """A failed task reports its exit code, a reason and a message."""
 
     async def scenario() -> None:
         life = make_life(tmp_path)
@@ -72,8 +72,8 @@ def test_how_a_program_failed_is_told(
     play(scenario)
 
 
-def test_what_a_node_cannot_do_stays_in_a_running_tasks_message(tmp_path: Path) -> None:
-    """A port that is not published is told beside a limit that is not set, also after a pause."""
+def test_warnings_stay_in_the_status(tmp_path: Path) -> None:
+    """Warnings about an unpublished port and an unapplied limit are both reported, even after a pause."""
 
     async def scenario() -> None:
         life = make_life(tmp_path, runtime=ScriptedRuntime(warnings=("memory limit not set",)))
@@ -96,8 +96,8 @@ def test_what_a_node_cannot_do_stays_in_a_running_tasks_message(tmp_path: Path) 
     play(scenario)
 
 
-def test_a_task_waits_in_ready_until_it_is_wanted(tmp_path: Path) -> None:
-    """A replacement whose delay is not over is prepared and not started."""
+def test_task_waits_in_ready_for_its_desired_state(tmp_path: Path) -> None:
+    """A replacement is prepared but not started until its delay has passed."""
 
     async def scenario() -> None:
         life = make_life(tmp_path, desired=types.TASK_STATE_READY)
@@ -115,8 +115,8 @@ def test_a_task_waits_in_ready_until_it_is_wanted(tmp_path: Path) -> None:
     play(scenario)
 
 
-def test_a_task_that_is_stopped_gets_its_signal_and_ends_as_shutdown(tmp_path: Path) -> None:
-    """A wanted end is no failure, whatever the exit code."""
+def test_stopped_task_is_signalled_and_ends_in_shutdown(tmp_path: Path) -> None:
+    """A requested stop is not a failure, whatever the exit code."""
 
     async def scenario() -> None:
         life = make_life(tmp_path)
@@ -131,8 +131,8 @@ def test_a_task_that_is_stopped_gets_its_signal_and_ends_as_shutdown(tmp_path: P
     play(scenario)
 
 
-def test_a_program_that_ignores_its_signal_is_killed_after_the_grace(tmp_path: Path) -> None:
-    """SIGKILL follows when the grace period is over."""
+def test_task_is_killed_after_the_grace_period(tmp_path: Path) -> None:
+    """A process that ignores its stop signal gets SIGKILL when the grace period expires."""
 
     async def scenario() -> None:
         runtime = ScriptedRuntime(ends_on=(signal.SIGKILL,))
@@ -146,8 +146,8 @@ def test_a_program_that_ignores_its_signal_is_killed_after_the_grace(tmp_path: P
     play(scenario)
 
 
-def test_a_task_stopped_while_it_is_prepared_never_starts(tmp_path: Path) -> None:
-    """Preparation is broken off, and what it made is released."""
+def test_task_stopped_during_preparation_never_starts(tmp_path: Path) -> None:
+    """Preparation is cancelled and its resources are released."""
 
     async def scenario() -> None:
         life = make_life(tmp_path, preparation=ScriptedPreparation(never=True))
@@ -162,8 +162,8 @@ def test_a_task_stopped_while_it_is_prepared_never_starts(tmp_path: Path) -> Non
     play(scenario)
 
 
-def test_what_fails_before_the_start_is_rejected_and_what_fails_in_it_is_failed(tmp_path: Path) -> None:
-    """A missing image rejects a task; a program that cannot be executed fails it. Both say why."""
+def test_preparation_errors_reject_and_start_errors_fail(tmp_path: Path) -> None:
+    """A missing image rejects a task, and a command that cannot be executed fails it. Both report the reason."""
 
     async def scenario() -> None:
         missing = TaskFailure("image web:1 is not on this node", types.FAILURE_REASON_IMAGE)
@@ -180,8 +180,8 @@ def test_what_fails_before_the_start_is_rejected_and_what_fails_in_it_is_failed(
     play(scenario)
 
 
-def test_a_task_with_a_health_check_runs_when_it_is_healthy(tmp_path: Path) -> None:
-    """It stays in STARTING until the first success; unhealthy, it is told of as such, stopped, and counts as failed."""
+def test_health_check_gates_the_running_state(tmp_path: Path) -> None:
+    """A task stays in STARTING until its first successful probe. An unhealthy task is reported, stopped and failed."""
     plan = HealthPlan(("check",), 0.01, 1.0, 2, 5.0, 0.01)
 
     async def scenario() -> None:
@@ -200,8 +200,8 @@ def test_a_task_with_a_health_check_runs_when_it_is_healthy(tmp_path: Path) -> N
     play(scenario)
 
 
-def test_a_running_container_is_found_again(tmp_path: Path) -> None:
-    """After a restart of the agent the container is watched on, not started again, and its end is reported."""
+def test_running_container_is_adopted(tmp_path: Path) -> None:
+    """A restarted agent monitors the existing container instead of starting it again, and reports its exit."""
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
@@ -220,8 +220,8 @@ def test_a_running_container_is_found_again(tmp_path: Path) -> None:
     play(scenario)
 
 
-def test_a_container_that_ended_meanwhile_keeps_its_exit_code(tmp_path: Path) -> None:
-    """What ended while there was no agent is reported with the code that the runtime kept."""
+def test_exit_code_survives_agent_downtime(tmp_path: Path) -> None:
+    """A container that exited while the agent was down is reported with the exit code that the runtime kept."""
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
@@ -236,7 +236,7 @@ def test_a_container_that_ended_meanwhile_keeps_its_exit_code(tmp_path: Path) ->
 
 @pytest.mark.parametrize("from_record", [True, False])
 def test_a_task_is_never_started_twice(tmp_path: Path, from_record: bool) -> None:  # noqa: FBT001 -- as above
-    """A task whose container had been started and is gone is lost, whoever remembers it."""
+    """A task whose container started and then disappeared is lost, whether the node or the leader knew of the start."""
 
     async def scenario() -> None:
         if from_record:
@@ -252,8 +252,8 @@ def test_a_task_is_never_started_twice(tmp_path: Path, from_record: bool) -> Non
     play(scenario)
 
 
-def test_a_start_that_never_reached_the_runtime_is_made_up_for(tmp_path: Path) -> None:
-    """A task that was about to start when the agent died is started: the runtime never had it."""
+def test_interrupted_start_is_retried(tmp_path: Path) -> None:
+    """A task is started if the agent died before the request reached the runtime."""
 
     async def scenario() -> None:
         life = make_life(tmp_path, recorded=types.TaskStatus(state=types.TASK_STATE_STARTING))
@@ -268,8 +268,8 @@ def test_a_start_that_never_reached_the_runtime_is_made_up_for(tmp_path: Path) -
     play(scenario)
 
 
-def test_a_final_status_is_told_again_after_a_restart(tmp_path: Path) -> None:
-    """A task that had ended before the agent died is reported once more, and its address is given back for certain."""
+def test_final_status_is_resent_after_a_restart(tmp_path: Path) -> None:
+    """A task that finished before the agent died is reported again, and its address is released."""
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_COMPLETE)
@@ -282,7 +282,7 @@ def test_a_final_status_is_told_again_after_a_restart(tmp_path: Path) -> None:
 
 
 def test_desired_state_never_goes_back(tmp_path: Path) -> None:
-    """An assignment with a lower desired state than the one held is ignored."""
+    """An assignment that would lower the desired state is ignored."""
 
     async def scenario() -> None:
         life = make_life(tmp_path)
@@ -297,11 +297,8 @@ def test_desired_state_never_goes_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("state", [types.TASK_STATE_ASSIGNED, types.TASK_STATE_STARTING])
-def test_a_start_is_finished_with_what_was_remembered(tmp_path: Path, state: types.TaskState.ValueType) -> None:
-    """A task whose start the agent's death broke off is prepared again with its own networks and secrets.
-
-    The new agent holds nothing yet: the leader has not spoken.
-    """
+def test_interrupted_start_uses_recorded_dependencies(tmp_path: Path, state: types.TaskState.ValueType) -> None:
+    """A restarted agent has no assignments yet, so it prepares the task with the recorded networks and secrets."""
 
     async def scenario() -> None:
         remembered = Needs(networks={"n": objects.Network(id="n")}, secrets={"s": objects.Secret(id="s")})
@@ -315,8 +312,8 @@ def test_a_start_is_finished_with_what_was_remembered(tmp_path: Path, state: typ
     play(scenario)
 
 
-def test_a_wanted_end_that_the_agent_did_not_live_to_see_is_no_failure(tmp_path: Path) -> None:
-    """A container that was asked to stop, and ended while there was no agent, is reported as stopped."""
+def test_requested_stop_during_agent_downtime_is_not_a_failure(tmp_path: Path) -> None:
+    """A container that was asked to stop and exited while the agent was down is reported as stopped."""
 
     async def scenario() -> None:
         runtime = ScriptedRuntime(ends_on=())
@@ -339,8 +336,8 @@ def test_a_wanted_end_that_the_agent_did_not_live_to_see_is_no_failure(tmp_path:
     play(scenario)
 
 
-def test_a_full_disk_ends_no_task_and_loses_no_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What cannot be written down is reported all the same, and the container is kept until it is written."""
+def test_full_disk_stops_no_task_and_loses_no_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A status that cannot be saved is still reported, and the container is kept until the write succeeds."""
 
     async def scenario() -> None:
         life = make_life(tmp_path)
@@ -367,8 +364,8 @@ def test_a_full_disk_ends_no_task_and_loses_no_end(tmp_path: Path, monkeypatch: 
     play(scenario)
 
 
-def test_a_task_runs_when_its_first_commands_are_done(tmp_path: Path) -> None:
-    """A command after the start that fails ends the task, and says how; the last commands come before the signal."""
+def test_hooks_run_after_start_and_before_stop(tmp_path: Path) -> None:
+    """A failed post_start hook fails the task with its error, and pre_stop hooks run before the stop signal."""
 
     async def scenario(codes: list[int]) -> list[str]:
         life = make_life(tmp_path / str(codes[0]), runtime=ScriptedRuntime(probes=codes))

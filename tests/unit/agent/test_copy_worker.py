@@ -1,4 +1,4 @@
-"""Copies beneath a container's root: by docker's rules, and never outside of it."""
+"""Copies follow Docker's rules and never escape the container's root."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WISH: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_di
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[tuple[Path, int]]:
-    """A root folder with a neighbour that must stay as it is, and its descriptor."""
+    """A root directory and its descriptor, with a sibling directory that must not change."""
     folder = tmp_path / "root"
     (folder / "data").mkdir(parents=True)
     (tmp_path / "neighbour").mkdir()
@@ -37,7 +37,7 @@ def root(tmp_path: Path) -> Iterator[tuple[Path, int]]:
 
 
 def tar_of(*entries: tuple[str, bytes | None]) -> io.BytesIO:
-    """A tar of files, and of folders where there is no content."""
+    """Builds a tar archive. Entries without content become directories."""
     target = io.BytesIO()
     with tarfile.open(fileobj=target, mode="w") as tar:
         for name, content in entries:
@@ -62,8 +62,8 @@ def names_out(descriptor: int, path: str, *, follow_link: bool = False) -> dict[
         return {info.name: info for info in tar}
 
 
-def test_where_a_file_goes(root: tuple[Path, int]) -> None:
-    """Into a folder under its own name, to a new name, over a file; not where the folder is missing."""
+def test_file_destinations(root: tuple[Path, int]) -> None:
+    """A file is copied into a directory, to a new name or over a file, but not into a missing directory."""
     folder, descriptor = root
     file_in(descriptor, "/data")
     assert (folder / "data/f").read_bytes() == b"new"
@@ -80,8 +80,8 @@ def test_where_a_file_goes(root: tuple[Path, int]) -> None:
         assert caught.value.code == "NOT_FOUND"
 
 
-def test_where_a_folder_goes(root: tuple[Path, int]) -> None:
-    """Into a folder, to a new name, or its contents alone; never over a file."""
+def test_directory_destinations(root: tuple[Path, int]) -> None:
+    """A directory or its contents are copied into a directory or to a new name, but never over a file."""
     folder, descriptor = root
     wish = {**WISH, "source_name": "t", "source_is_directory": True}
     entries = (("t", None), ("t/sub", None), ("t/sub/a", b"A"))
@@ -90,13 +90,13 @@ def test_where_a_folder_goes(root: tuple[Path, int]) -> None:
     copy_in(descriptor, {**wish, "path": "/data", "contents_only": True}, tar_of(*entries))
     for place in ("data/t/sub/a", "fresh/sub/a", "data/sub/a"):
         assert (folder / place).read_bytes() == b"A"
-    with pytest.raises(CopyFailedError, match="over a file"):
+    with pytest.raises(CopyFailedError, match="cannot overwrite a file"):
         copy_in(descriptor, {**wish, "path": "/fresh/sub/a"}, tar_of(*entries))
 
 
 @pytest.mark.parametrize("target", ["../../neighbour", "{outside}"])
-def test_links_of_the_container_do_not_lead_out(root: tuple[Path, int], target: str) -> None:
-    """A link that climbs, or an absolute one, is resolved within the root: nothing outside is written or read."""
+def test_symlinks_cannot_escape_the_root(root: tuple[Path, int], target: str) -> None:
+    """Absolute links and links with ".." resolve inside the root, so nothing outside is read or written."""
     folder, descriptor = root
     (folder / "data/link").symlink_to(target.format(outside=folder.parent / "neighbour"))
     (folder.parent / "secret").write_text("secret")
@@ -108,8 +108,8 @@ def test_links_of_the_container_do_not_lead_out(root: tuple[Path, int], target: 
     assert names_out(descriptor, "/data/peek")["peek"].issym()
 
 
-def test_the_kernels_files_are_not_written(root: tuple[Path, int]) -> None:
-    """Nothing is placed in procfs, whatever link leads there, and magic links are not followed."""
+def test_kernel_file_systems_are_not_written(root: tuple[Path, int]) -> None:
+    """Nothing is written to procfs through any link, and magic links are not followed."""
     descriptor = os.open("/", os.O_PATH)
     try:
         with pytest.raises(CopyFailedError) as caught:
@@ -122,8 +122,8 @@ def test_the_kernels_files_are_not_written(root: tuple[Path, int]) -> None:
 
 
 @pytest.mark.parametrize("name", ["t/../../evil", "other"])
-def test_names_that_lead_elsewhere_are_refused(root: tuple[Path, int], name: str) -> None:
-    """An entry that climbs or is not of the copied folder is refused."""
+def test_escaping_entry_names_are_refused(root: tuple[Path, int], name: str) -> None:
+    """An entry that contains ".." or lies outside the copied directory is refused."""
     _, descriptor = root
     with pytest.raises(CopyFailedError) as caught:
         copy_in(
@@ -134,8 +134,8 @@ def test_names_that_lead_elsewhere_are_refused(root: tuple[Path, int], name: str
     assert caught.value.code == "INVALID_ARGUMENT"
 
 
-def test_a_folder_comes_out_whole(root: tuple[Path, int]) -> None:
-    """Files, links, hard links and pipes come out under the folder's name, without opening what could block."""
+def test_directory_is_archived_completely(root: tuple[Path, int]) -> None:
+    """Files, symbolic links, hard links and FIFOs are archived without opening anything that could block."""
     folder, descriptor = root
     (folder / "data/a").write_text("A")
     (folder / "data/hard").hardlink_to(folder / "data/a")
@@ -148,20 +148,20 @@ def test_a_folder_comes_out_whole(root: tuple[Path, int]) -> None:
     assert found["data/pipe"].isfifo()
 
 
-def test_a_broken_tar_is_told(root: tuple[Path, int]) -> None:
-    """What is no tar is refused with a sentence."""
+def test_invalid_archive_is_reported(root: tuple[Path, int]) -> None:
+    """Input that is not a tar archive is refused with a clear error."""
     _, descriptor = root
-    with pytest.raises(CopyFailedError, match="no tar"):
+    with pytest.raises(CopyFailedError, match="not a valid tar"):
         copy_in(descriptor, {**WISH, "path": "/data"}, io.BytesIO(b"nonsense" * 200))
 
 
 def test_names_of_copies() -> None:
-    """A copy is called by the last part of its path."""
+    """A copy is named after the last component of its path."""
     assert [base_name(path) for path in ("/a/b", "/a/b/", "/a/b/.", "/", "a/..")] == ["b", "b", "b", ".", "."]
 
 
-def test_a_fifo_put_in_a_files_place_gets_nothing(root: tuple[Path, int]) -> None:
-    """A container that swaps the file which is to be written over, once it was looked at, gets an error and no byte."""
+def test_file_swapped_for_a_fifo_is_not_written(root: tuple[Path, int]) -> None:
+    """If the container replaces the destination after it was checked, the copy fails without writing anything."""
     folder, descriptor = root
     os.mkfifo(folder / "data/f")
     reader = os.open(folder / "data/f", os.O_RDONLY | os.O_NONBLOCK)
@@ -172,8 +172,8 @@ def test_a_fifo_put_in_a_files_place_gets_nothing(root: tuple[Path, int]) -> Non
     os.close(reader)
 
 
-def test_extended_attributes_go_with_their_files(root: tuple[Path, int]) -> None:
-    """A program's own attributes come out and go in, bytes that are no text too; those that steer overlayfs never."""
+def test_extended_attributes_are_copied(root: tuple[Path, int]) -> None:
+    """User attributes are copied in both directions, including binary values. Overlayfs attributes are not."""
     folder, descriptor = root
     (folder / "data/a").write_text("A")
     value = b"\xff\x00=\n"

@@ -1,4 +1,4 @@
-"""How large packets between nodes may be, and what address they go to."""
+"""The data path's MTU, address and port."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from orch_agent.network.desired_state import Here
 from orch_rpc.errors import InvalidArgument
 
 
-def test_the_mtu_follows_the_interface_the_routes_and_what_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The smallest of the three counts; a size that was lost once does not; a way that widens is used."""
+def test_mtu_follows_interface_routes_and_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The smallest of the three applies, a single lost probe is ignored, and the MTU can grow again."""
     interface, routes, lost = {"mtu": 9000}, {"192.0.2.2": 9000}, [1500]
     monkeypatch.setattr(data_path, "interface_with", lambda _address: ("eth0", interface["mtu"]))
     monkeypatch.setattr(data_path, "route_mtu", routes.get)
@@ -39,8 +39,8 @@ def test_the_mtu_follows_the_interface_the_routes_and_what_arrives(monkeypatch: 
     asyncio.run(story())
 
 
-def test_a_node_tells_its_key_when_it_is_another_one() -> None:
-    """The key that others encrypt for is asked for at each look; the same one again is no news."""
+def test_key_is_reported_only_when_it_changes() -> None:
+    """The key is fetched on every check, and an unchanged key is not reported."""
     keys, told = [b"new", b"old", b"old"], list[bytes]()
 
     async def find_key() -> bytes:
@@ -56,8 +56,8 @@ def test_a_node_tells_its_key_when_it_is_another_one() -> None:
     assert told == [b"old", b"new"]
 
 
-def test_a_way_that_takes_less_than_the_interfaces_say(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What arrives twice alike is believed; who answers no ping is taken at the interface's word."""
+def test_path_mtu_below_the_interface_mtu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A size measured twice is trusted. For a peer that ignores pings, the interface's MTU applies."""
     monkeypatch.setattr(data_path, "interface_with", lambda _address: ("eth0", 1500))
     monkeypatch.setattr(data_path, "route_mtu", lambda _address: 0)
     monkeypatch.setattr(data_path.packets, "path_mtu", lambda _addresses, _largest: {"192.0.2.2": 1420})
@@ -66,26 +66,26 @@ def test_a_way_that_takes_less_than_the_interfaces_say(monkeypatch: pytest.Monke
     assert path.here.mtu == 1370
 
 
-def test_an_address_that_is_not_the_hosts() -> None:
-    """It is refused, with those that there are."""
-    with pytest.raises(InvalidArgument, match="no interface of this host has it"):
+def test_foreign_address_is_refused() -> None:
+    """An address that the host does not have is refused, and the error lists the valid ones."""
+    with pytest.raises(InvalidArgument, match="not assigned to any interface"):
         own_address_of("192.0.2.77")
 
 
 def free(holder: socket.socket, port: int) -> bool:
-    """Takes a port if nobody has it."""
+    """Binds a port if it is free."""
     with contextlib.suppress(OSError):
         holder.bind(("", port))
         return True
     return False
 
 
-def test_a_port_that_another_program_has() -> None:
-    """The VXLAN port and the one after it must be free; ports of services are not to be had."""
+def test_port_in_use_is_refused() -> None:
+    """The VXLAN port and the next port must be free and outside the range for services."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         port = next(port for port in range(20_002, 30_000, 3) if free(holder, port))
         for asked in (port, port - 1):
-            with pytest.raises(InvalidArgument, match=f"{port}/udp is taken on this host"):
+            with pytest.raises(InvalidArgument, match=f"{port}/udp is in use on this host"):
                 refuse_port(asked)
     with pytest.raises(InvalidArgument, match="are reserved for dynamic"):
         refuse_port(30_000)
@@ -93,7 +93,7 @@ def test_a_port_that_another_program_has() -> None:
         refuse_port(53)
 
 
-def test_the_kernel_knows_the_way() -> None:
-    """A route's MTU is read without sending anything; where there is no way, nothing is known."""
+def test_route_mtu() -> None:
+    """A route's MTU is read without sending packets, and is unknown if there is no route."""
     assert route_mtu("127.0.0.1") >= 1280
     assert route_mtu("not an address") == 0

@@ -1,4 +1,4 @@
-"""What a node says about its disk."""
+"""A node's disk usage report."""
 
 from pathlib import Path
 
@@ -9,8 +9,8 @@ from orch_images.store import ImageStore
 from unit.images.archives import docker_save, entry, tar
 
 
-def test_shared_layers_count_once_and_what_is_used_is_not_reclaimable(tmp_path: Path) -> None:
-    """Two images of a common layer: its bytes stand once in the sum, and stay while either image runs."""
+def test_shared_layers_count_once_and_used_ones_are_not_reclaimable(tmp_path: Path) -> None:
+    """A layer shared by two images is counted once, and is not reclaimable while either image is in use."""
     images = ImageStore(tmp_path / "images", durable=False)
     common, own = tar(entry("common", b"c" * 100_000)), tar(entry("own", b"o" * 7_000))
     archive = tmp_path / "archive.tar"

@@ -1,4 +1,4 @@
-"""Who probes whom in an examination of the network, and what nodes find wrong with themselves."""
+"""The probe plan and the local checks of a network examination."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_proto.objects_pb2 import Network
 
 @pytest.mark.parametrize("count", [1, 2, 3, 32, 33, 50, 1000])
 def test_every_node_probes_and_is_probed(count: int) -> None:
-    """Few nodes probe all others; of many each probes some ten, is probed by as many, and all hang together."""
+    """Small clusters probe all pairs. In large ones, each node has about ten peers and the probes connect all nodes."""
     peers = [plan.peers_of(position, count) for position in range(count)]
     assert all(position not in others for position, others in enumerate(peers))
     assert len(set(Counter(other for others in peers for other in others).values())) <= 1
@@ -29,27 +29,27 @@ def test_every_node_probes_and_is_probed(count: int) -> None:
     assert len(seen) == count
 
 
-def test_addresses_are_in_the_subnet_and_nobody_elses() -> None:
-    """Each node of the largest cluster has an address of its own."""
+def test_addresses_are_unique_and_in_the_subnet() -> None:
+    """Every node has its own address, even in the largest cluster."""
     addresses = {plan.address_of(position) for position in range(plan.MAX_NODES)}
     assert len(addresses) == plan.MAX_NODES
     assert not addresses & {plan.GATEWAY, plan.VIRTUAL_ADDRESS, plan.SUBNET.broadcast_address}
     assert all(address in plan.SUBNET for address in addresses)
 
 
-def test_a_silent_name_server_is_a_problem_when_none_answers() -> None:
-    """One of two silent servers costs time and is a note; when all are silent, names cannot be resolved."""
+def test_unresponsive_name_servers() -> None:
+    """One unresponsive server out of two produces a note. It is a problem only if none responds."""
     assert resolver_complaints({"192.0.2.1": True}) == []
     (one,) = resolver_complaints({"192.0.2.1": True, "192.0.2.2": False})
     (every,) = resolver_complaints({"192.0.2.1": False, "192.0.2.2": False})
     (none,) = resolver_complaints({})
     assert (one.note, every.note, none.note) == (True, False, True)
-    assert "192.0.2.2 of /etc/resolv.conf does not answer" in one.why
+    assert "192.0.2.2 in /etc/resolv.conf does not respond" in one.why
     assert "192.0.2.1 and 192.0.2.2" in every.why
 
 
-def test_nodes_that_answer_no_encrypted_packets() -> None:
-    """One that answers its manager is named with the port that must be open; one that is down is not."""
+def test_blocked_encrypted_traffic_is_reported() -> None:
+    """A responsive node is reported with the port to open. A node that is down is not reported."""
     nodes = [
         ExaminedNode(hostname="b", data_path_address="192.0.2.2", answers=True),
         ExaminedNode(hostname="c", data_path_address="192.0.2.3", answers=False),
@@ -57,12 +57,12 @@ def test_nodes_that_answer_no_encrypted_packets() -> None:
     status = {"firewalls": ["chain x drops: tell it"], "warnings": [], "silent_nodes": ["192.0.2.2", "192.0.2.3"]}
     note, complaint = complaints_of_network_process(status, nodes, 5789)
     assert (note.subject, note.what, note.why, note.note) == ("firewall", "chain x drops", "tell it", True)
-    assert complaint.what == "its tasks do not reach those on b in encrypted networks"
+    assert complaint.what == "its tasks cannot reach tasks on b over encrypted networks"
     assert (complaint.advice, complaint.note) == ("open 5790/udp between all nodes", False)
 
 
-def test_an_mtu_that_was_set_by_hand_must_fit_the_way() -> None:
-    """Networks follow what ways carry; one that was told its MTU does not, and is named with the size that fits."""
+def test_fixed_mtu_must_fit_the_path() -> None:
+    """A network whose fixed MTU exceeds the path MTU is reported with the size that would fit."""
     held = Holdings()
     for name, mtu, driver in (("free", 0, ""), ("fits", 1350, ""), ("large", 1351, ""), ("local", 1500, "bridge")):
         network = Network(id=name, vni=7)
@@ -74,8 +74,8 @@ def test_an_mtu_that_was_set_by_hand_must_fit_the_way() -> None:
     assert complaints_about_sizes(held, Here("a", "192.0.2.1"), 1400, 1400) == []
 
 
-def test_ipv6_needs_a_way_of_its_size() -> None:
-    """A network with IPv6 cannot follow a way that is narrower than IPv6's least."""
+def test_ipv6_needs_its_minimum_mtu() -> None:
+    """An IPv6 network cannot adapt to a path below the IPv6 minimum MTU."""
     held = Holdings()
     held.networks["six"] = Network(id="six", vni=7)
     held.networks["six"].spec.enable_ipv6 = True

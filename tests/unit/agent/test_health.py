@@ -19,8 +19,8 @@ def probe(view: HealthView, *, passed: bool, age_s: float = 100.0, plan: HealthP
     return after_probe(plan, view, passed=passed, output="", age_s=age_s)
 
 
-def test_retries_failures_in_a_row_make_a_container_unhealthy() -> None:
-    """Two failures are forgiven, the third one in a row counts, and a success in between starts anew."""
+def test_consecutive_failures_make_a_container_unhealthy() -> None:
+    """The third consecutive failure makes a container unhealthy, and a success resets the count."""
     view = HealthView(types.HEALTH_STATE_HEALTHY)
     view = probe(probe(view, passed=False), passed=False)
     assert view.state == types.HEALTH_STATE_HEALTHY
@@ -31,7 +31,7 @@ def test_retries_failures_in_a_row_make_a_container_unhealthy() -> None:
 
 
 def test_failures_within_the_start_period_do_not_count() -> None:
-    """A container may fail as often as it likes in its start period, and one success ends it."""
+    """Failures during the start period are ignored, and one success ends that period."""
     plan = replace(PLAN, start_period_s=60)
     view = HealthView()
     for _ in range(10):
@@ -64,8 +64,8 @@ def test_the_output_of_a_probe_is_bounded() -> None:
     assert view.last_output.endswith("end")
 
 
-def test_the_services_check_wins_over_the_images() -> None:
-    """A service's test replaces the image's; its times alone keep the image's test; NONE switches both off."""
+def test_service_check_overrides_the_image() -> None:
+    """A service's test replaces the image's, timing options alone keep the image's test, and NONE disables it."""
     image = HealthCheck(test=("CMD", "/image-check"), interval_s=7.0, retries=5)
     own = plan_health(types.HealthConfig(test=["CMD-SHELL", "exit 0"]), image, None)
     assert own is not None
@@ -78,6 +78,6 @@ def test_the_services_check_wins_over_the_images() -> None:
 
 
 def test_a_new_container_is_probed_soon() -> None:
-    """The first probe does not wait for a whole interval, so a task that is healthy at once is RUNNING at once."""
+    """The first probe does not wait for a full interval, so a healthy task reaches RUNNING quickly."""
     assert next_probe_in_s(PLAN, HealthView(), 0.0) <= 1.0
     assert next_probe_in_s(PLAN, HealthView(types.HEALTH_STATE_HEALTHY), 50.0) == PLAN.interval_s

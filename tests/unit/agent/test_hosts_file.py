@@ -1,4 +1,4 @@
-"""The names that a task has for itself and others without asking a name server."""
+"""The /etc/hosts file of a task."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def task(network: str = "", own_name: str = "") -> objects.Task:
     return made
 
 
-def test_a_task_in_the_nodes_network_has_the_nodes_names() -> None:
-    """Programs that report for their host, as exporters of metrics do, find its name and what it knows of others."""
+def test_host_networking_uses_the_hosts_names() -> None:
+    """A task with host networking, such as a metrics exporter, gets the node's hostname and hosts entries."""
     on_host = task("host")
     assert hostname(on_host, NODE) == "machine"
     assert hosts_file(on_host, "machine", "10.1.2.3", HOST) == f"{HOST}10.1.2.3\textra\n"
@@ -28,8 +28,8 @@ def test_a_task_in_the_nodes_network_has_the_nodes_names() -> None:
     assert hostname(task("host", "chosen"), NODE) == "chosen"
 
 
-def test_others_have_their_own() -> None:
-    """A task with a network finds itself at its addresses, and nothing of the node's file."""
+def test_other_tasks_get_their_own_entries() -> None:
+    """A task on a network resolves its own name to its addresses and gets none of the node's entries."""
     own = task()
     own.networks.add(addresses=["10.0.1.5/24", "fd00::5/64"])
     assert hostname(own, NODE) == "0123456789ab"

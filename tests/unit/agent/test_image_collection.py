@@ -1,4 +1,4 @@
-"""Images that nothing wants: when they go, which first, and what never goes."""
+"""Image garbage collection: when it runs, what it removes first and what it keeps."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MARKS = WaterMarks(85, 80)
 
 
 def an_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> str:
-    """An image of one layer, last used so many seconds ago."""
+    """Creates a single-layer image that was last used the given number of seconds ago."""
     stage = store.layers.stage()
     (stage / "tree").mkdir()
     (stage / "tree" / "file").write_bytes(content)
@@ -39,7 +39,7 @@ def an_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> 
 
 
 class Scene:
-    """A store with images of 100 bytes, a disk of 1,000 that the layers fill, and a manager that wants some."""
+    """A store of 100-byte images on a 1,000-byte disk, and a manager that needs some of them."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.store = ImageStore(folder / "images", durable=False)
@@ -84,12 +84,12 @@ class Scene:
 
 @pytest.fixture
 def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scene:
-    """An empty scene."""
+    """An empty store."""
     return Scene(tmp_path, monkeypatch)
 
 
-def test_nothing_goes_below_the_high_mark(scene: Scene) -> None:
-    """At 85 of 100 exactly it is not above it."""
+def test_nothing_is_removed_below_the_high_mark(scene: Scene) -> None:
+    """Usage of exactly 85% does not exceed the high-water mark."""
     scene.add("old:1", "a", 1e6)
     scene.other_bytes = 750
     assert scene.check() is None
@@ -97,8 +97,8 @@ def test_nothing_goes_below_the_high_mark(scene: Scene) -> None:
     assert scene.asked == []
 
 
-def test_unnamed_then_the_build_cache_then_the_longest_unused(scene: Scene) -> None:
-    """In this order, and no more than the low mark asks for."""
+def test_removal_order(scene: Scene) -> None:
+    """Untagged images go first, then the build cache, then the least recently used images, down to the low mark."""
     unnamed = scene.add("", "a", 5_000)
     oldest = scene.add("oldest:1", "b", 9_000)
     newer = scene.add("newer:1", "c", 4_000)
@@ -117,8 +117,8 @@ def test_unnamed_then_the_build_cache_then_the_longest_unused(scene: Scene) -> N
     assert scene.collection.freed_bytes == 200
 
 
-def test_what_is_run_wanted_or_young_stays(scene: Scene) -> None:
-    """However full the disk is: what a task runs, what a service would run or go back to, what has just come."""
+def test_used_needed_and_recent_images_are_kept(scene: Scene) -> None:
+    """Images that are running, recent or needed by a service or its rollback are kept, however full the disk is."""
     runs, wanted, young = scene.add("runs:1", "a", 1e6), scene.add("", "b", 1e6), scene.add("young:1", "c", YOUNG_S / 2)
     gone = scene.add("gone:1", "d", 1e6)
     scene.in_use, scene.wanted, scene.other_bytes = {runs}, {wanted}, 2000
@@ -129,8 +129,8 @@ def test_what_is_run_wanted_or_young_stays(scene: Scene) -> None:
     assert {one.id for request in scene.asked for one in request.images} == {wanted, gone}
 
 
-def test_nothing_goes_without_a_manager(scene: Scene) -> None:
-    """Nobody else knows what services would go back to."""
+def test_nothing_is_removed_without_a_manager(scene: Scene) -> None:
+    """Only a manager knows which images a rollback would need."""
     scene.add("old:1", "a", 1e6)
     scene.other_bytes, scene.manager = 2000, None
     with pytest.raises(CollectionRefused, match="no manager can say"):
@@ -138,8 +138,8 @@ def test_nothing_goes_without_a_manager(scene: Scene) -> None:
     assert len(scene.there()) == 1
 
 
-def test_a_task_that_begins_meanwhile_keeps_its_image(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between the manager's answer and the removal an image is used: it is passed over."""
+def test_task_started_during_collection_keeps_its_image(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An image that comes into use after the manager's response is skipped."""
     image = scene.add("old:1", "a", 1e6)
     scene.other_bytes = 2000
     real = scene.collection._wanted
@@ -158,8 +158,8 @@ def test_a_task_that_begins_meanwhile_keeps_its_image(scene: Scene, monkeypatch:
     assert scene.there() == {image}
 
 
-def test_pruning_by_hand(scene: Scene) -> None:
-    """Images without a name; with all, those with one and the build cache too; never what is wanted."""
+def test_manual_prune(scene: Scene) -> None:
+    """Pruning removes untagged images, and with --all also tagged ones and the build cache, but never needed ones."""
     unnamed, named, wanted = scene.add("", "a", 1), scene.add("named:1", "b", 1), scene.add("wanted:1", "c", 1)
     scene.wanted = {wanted}
     scene.store.steps.put("0" * 64, CachedStep(scene.store.resolve("named:1").chain_ids[0], "", ""), 1)
@@ -170,8 +170,8 @@ def test_pruning_by_hand(scene: Scene) -> None:
     assert scene.there() == {wanted}
 
 
-def test_marks() -> None:
-    """Two percentages, the higher one first, or off."""
+def test_water_marks_are_parsed() -> None:
+    """The option takes two percentages, highest first, or "off"."""
     assert WaterMarks.read("85,80") == WaterMarks(85, 80)
     assert WaterMarks.read("off") is None
     wrong: Collection[str] = ("", "85", "80,85", "85,85", "101,80", "85,0", "a,b", "85,80,75", "-85,80")
@@ -180,8 +180,8 @@ def test_marks() -> None:
             WaterMarks.read(text)
 
 
-def test_the_use_of_a_disk(tmp_path: Path) -> None:
-    """As df counts: the reserve of root is neither used nor usable."""
+def test_disk_usage_matches_df(tmp_path: Path) -> None:
+    """As in df, the space reserved for root counts as neither used nor available."""
     use = DiskUse.of(tmp_path)
     assert 0 < use.used_bytes < use.size_bytes
     assert DiskUse(900, 1000).above(85) == 50

@@ -1,4 +1,4 @@
-"""The process that does the work on images, and the works that it forks."""
+"""The image worker process and the jobs that it forks."""
 
 import asyncio
 import json
@@ -14,8 +14,8 @@ async def _until_it_has_children(process: asyncio.subprocess.Process, *, wanted:
             await asyncio.sleep(0.01)
 
 
-def test_one_process_serves_all_works(tmp_path: Path) -> None:
-    """Works are done by children of one process, which is started anew if it has died, and ends when it is closed."""
+def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
+    """Jobs are forked from one process, which is restarted if it dies and exits when the pool is closed."""
     wish: dict[str, object] = {"work": "juggle", "root": str(tmp_path)}
 
     async def works() -> None:
@@ -39,15 +39,15 @@ def test_one_process_serves_all_works(tmp_path: Path) -> None:
     asyncio.run(works())
 
 
-def test_a_work_given_up_ends_its_process() -> None:
-    """When the caller goes away in the middle, the work is ended before the caller goes on."""
+def test_abandoned_job_is_killed() -> None:
+    """If the caller is cancelled, the job is killed before the caller continues."""
 
     async def gives_up() -> None:
         workers = ImageWorkers()
         async with workers.worker() as worker:
             process = workers._process
             assert process is not None
-            # It waits for the rest of the line.
+            # The job blocks on the incomplete line.
             worker.writer.write(json.dumps({"work": "load"}).encode())
             await _until_it_has_children(process, wanted=True)
         await _until_it_has_children(process, wanted=False)

@@ -1,4 +1,4 @@
-"""What a task waits for before its stop signal."""
+"""Draining a task before its stop signal."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from unit.agent.scripted import ScriptedPreparation, make_life, play
 
 @dataclass
 class Patient(ScriptedPreparation):
-    """With a stop delay that no test waits for."""
+    """A preparation whose stop delay is longer than any test."""
 
     delay_s: float = 3600.0
 
     async def recall(self, task: objects.Task) -> PreparedTask:
-        """As scripted."""
+        """Returns the scripted settings with the long delay."""
         made = await super().recall(task)
         return PreparedTask(made.image_id, made.request, made.health, made.stop_signal, made.stop_grace_s, self.delay_s)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_a_task_is_signalled_when_the_nodes_have_let_go(tmp_path: Path, at_once: bool) -> None:  # noqa: FBT001
-    """No signal before the leader's word, and then without waiting for the rest of the stop delay."""
+def test_task_is_signalled_once_drained(tmp_path: Path, at_once: bool) -> None:  # noqa: FBT001
+    """The signal waits for the leader's confirmation, but not for the rest of the stop delay."""
 
     async def scenario() -> None:
         life = make_life(tmp_path, preparation=Patient())
@@ -50,8 +50,8 @@ def test_a_task_is_signalled_when_the_nodes_have_let_go(tmp_path: Path, at_once:
     play(scenario)
 
 
-def test_without_word_a_task_is_signalled_when_its_delay_is_over(tmp_path: Path) -> None:
-    """A leader that is not there keeps nothing running."""
+def test_task_is_signalled_after_its_delay_without_a_leader(tmp_path: Path) -> None:
+    """A missing leader does not keep a task running."""
 
     async def scenario() -> None:
         life = make_life(tmp_path, preparation=Patient(delay_s=0.01))
@@ -65,8 +65,8 @@ def test_without_word_a_task_is_signalled_when_its_delay_is_over(tmp_path: Path)
     play(scenario)
 
 
-def test_clients_are_those_of_ports_that_listen() -> None:
-    """A connection that the program made itself keeps nobody waiting; one that it accepted does, until it is closed."""
+def test_only_incoming_connections_count_as_clients() -> None:
+    """An accepted connection delays the stop until it closes. An outgoing connection does not."""
 
     async def scenario() -> None:
         server = socket.create_server(("127.0.0.1", 0))

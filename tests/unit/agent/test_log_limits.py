@@ -1,4 +1,4 @@
-"""A node bounds the log of a task, whatever its service asks for."""
+"""A node limits the size of a task's log, whatever the service requests."""
 
 from pathlib import Path
 

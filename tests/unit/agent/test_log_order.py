@@ -1,4 +1,4 @@
-"""The output of several tasks comes in order of time."""
+"""Merging the logs of several tasks in timestamp order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def _chunks(times: list[int], chance: random.Random) -> AsyncIterator[list
 
 
 def test_lines_of_all_tasks_are_sorted_and_none_is_lost() -> None:
-    """However the chunks fall, the result is the merge of all lines; silent tasks do not matter."""
+    """All lines are merged in order, regardless of chunk boundaries and tasks without output."""
 
     async def merged(seed: int) -> tuple[list[int], list[int]]:
         chance = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Logs on their way to the manager, over a real stream."""
+"""Relaying logs to the manager over a real gRPC stream."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TASK = SimpleNamespace(service_name="web", slot=1)
 
 
 def serve_logs(folder: Path, hear: Callable[[Any], Awaitable[None]], over: asyncio.Event, *, follow: bool) -> None:
-    """Has the agent serve the log `folder/log` of a task to a manager that hears it in its own way."""
+    """Serves a task's log to a fake manager that reads it with the given function."""
 
     class Manager(RelayServicer):
         async def Open(self, _requests: object, context: Any) -> None:  # noqa: N802 -- gRPC's name
@@ -55,8 +55,8 @@ def write_log(folder: Path, count: int) -> None:
     (folder / "log").write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
-def test_a_manager_that_reads_slowly_gets_every_line_and_the_last_word(tmp_path: Path) -> None:
-    """The agent, which is done long before, does not end the call while lines are on their way."""
+def test_slow_manager_gets_every_line_and_the_result(tmp_path: Path) -> None:
+    """The agent keeps the call open while lines are still in flight."""
     write_log(tmp_path, LINES)
     heard: list[RelayOutput] = []
 
@@ -71,8 +71,8 @@ def test_a_manager_that_reads_slowly_gets_every_line_and_the_last_word(tmp_path:
     assert heard[-1].WhichOneof("output") == "result"
 
 
-def test_following_a_silent_task_ends_with_its_caller(tmp_path: Path) -> None:
-    """The agent needs no further line to notice that nobody follows any more."""
+def test_following_an_idle_task_ends_on_disconnect(tmp_path: Path) -> None:
+    """The agent notices a disconnected client without waiting for another log line."""
     write_log(tmp_path, 1)
 
     async def briefly(context: Any) -> None:

@@ -1,4 +1,4 @@
-"""Reading containers' logs."""
+"""Reading container logs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_rotated_files_are_read_oldest_first(tmp_path: Path) -> None:
 
 
 def test_tail_since_and_stream_select(tmp_path: Path) -> None:
-    """Tail takes the last of what the other options leave."""
+    """The tail is taken after the other filters are applied."""
     path = tmp_path / "log"
     path.write_text("".join(line(f"{n}\n", n, "stderr" if n % 2 else "stdout") for n in range(10)))
     chosen = wanted_records(path, options(tail_lines=2, stdout=True))
@@ -47,15 +47,15 @@ def test_tail_since_and_stream_select(tmp_path: Path) -> None:
     assert wanted_records(path, options(tail_lines=0)) == []
 
 
-def test_broken_lines_are_passed_over(tmp_path: Path) -> None:
-    """A line that the writer did not finish, or that is no record, does not stop the reading."""
+def test_broken_lines_are_skipped(tmp_path: Path) -> None:
+    """A truncated or malformed line does not stop the reader."""
     path = tmp_path / "log"
     path.write_text('{"log": "half\n' + "[]\n" + line("whole\n", 1))
     assert [record.line for record in wanted_records(path, options())] == [b"whole\n"]
 
 
 def test_a_missing_log_is_empty(tmp_path: Path) -> None:
-    """A task that has written nothing has no file, and that is no error."""
+    """A task without output has no log file, which is not an error."""
     assert wanted_records(tmp_path / "log", options()) == []
 
 
@@ -66,8 +66,8 @@ def lines_of(reader: LogReader) -> list[bytes]:
     return found
 
 
-def test_a_reader_loses_nothing_over_a_rotation(tmp_path: Path) -> None:
-    """What was written before and after a rotation is given once and in order."""
+def test_reader_loses_nothing_across_a_rotation(tmp_path: Path) -> None:
+    """Lines from before and after a rotation are returned once and in order."""
     path = tmp_path / "log"
     path.write_text(line("old\n", 0))
     reader = LogReader(path)
@@ -86,8 +86,8 @@ def test_a_reader_loses_nothing_over_a_rotation(tmp_path: Path) -> None:
     reader.close()
 
 
-def test_a_reader_that_was_held_up_goes_on_where_it_was(tmp_path: Path) -> None:
-    """Several rotations while nobody took the lines cost none that is still there; a log of one file begins anew."""
+def test_slow_reader_resumes_where_it_left_off(tmp_path: Path) -> None:
+    """After several rotations, all remaining lines are read. A truncated single-file log is read from its start."""
     path = tmp_path / "log"
     path.write_text(line("1\n", 1))
     reader = LogReader(path)
@@ -107,7 +107,7 @@ def test_a_reader_that_was_held_up_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 def test_following_ends_with_the_container(tmp_path: Path) -> None:
-    """A followed log gives what is there, what comes, and ends when the container has ended."""
+    """Following returns existing and new lines, and stops when the container exits."""
     path = tmp_path / "log"
     path.write_text(line("first\n", 1))
 

@@ -14,8 +14,8 @@ from orch_agent.daemon.manager_process import ManagerChild, ManagerSettings, Man
 STUBBORN = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
 
 
-def test_a_manager_that_is_told_twice_to_stop_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A demotion stops the process; when the node leaves in that moment, it has ended before the node has left."""
+def test_second_stop_waits_for_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a node leaves while a demotion is stopping its manager, it waits for the process to exit."""
     started = tmp_path / "started"
     monkeypatch.setattr(manager_process, "manager_command", lambda *_: ["sh", "-c", STUBBORN, str(started)])
 

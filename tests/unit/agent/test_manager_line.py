@@ -1,4 +1,4 @@
-"""The order in which an agent turns to managers."""
+"""The order in which an agent tries managers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ADDRESSES = st.lists(st.sampled_from([f"10.0.0.{number}:2377" for number in rang
 
 
 def test_the_leader_is_tried_first_and_forgotten_when_it_fails() -> None:
-    """A named leader is next, once; after its failure the others come before it."""
+    """The reported leader is tried next. After it fails, the other managers come first."""
     line = ManagerLine(["a:1", "b:1", "c:1"])
     line.leads("b:1")
     assert line.next() == "b:1"
@@ -23,8 +23,8 @@ def test_the_leader_is_tried_first_and_forgotten_when_it_fails() -> None:
     assert line.next() == "b:1"
 
 
-def test_a_leader_that_was_not_known_becomes_known() -> None:
-    """A leader named by a manager is tried although this node had never heard of it."""
+def test_unknown_leader_is_added() -> None:
+    """A reported leader is tried even if the node did not know it before."""
     line = ManagerLine(["a:1"])
     line.leads("new:1")
     assert line.next() == "new:1"
@@ -33,7 +33,7 @@ def test_a_leader_that_was_not_known_becomes_known() -> None:
 
 @given(known=ADDRESSES, told=ADDRESSES, failures=st.lists(st.integers(0, 6)))
 def test_every_known_manager_is_tried_in_a_round(known: list[str], told: list[str], failures: list[int]) -> None:
-    """Whatever happened before, as many failures as there are managers try each of them once."""
+    """From any state, a full round of failures tries each manager exactly once."""
     line = ManagerLine(known)
     for number in failures:
         line.failed(f"10.0.0.{number}:2377")
@@ -46,8 +46,8 @@ def test_every_known_manager_is_tried_in_a_round(known: list[str], told: list[st
     assert sorted(tried) == list(line.addresses)
 
 
-def test_what_a_manager_says_is_bounded() -> None:
-    """A manager that names thousands of others fills no memory."""
+def test_manager_list_is_limited() -> None:
+    """A list of thousands of managers cannot exhaust the node's memory."""
     line = ManagerLine(["a:1"])
     line.learned(f"10.0.{number // 250}.{number % 250}:1" for number in range(5000))
     assert len(line.addresses) == MOST_MANAGERS

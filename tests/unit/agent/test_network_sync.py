@@ -1,4 +1,4 @@
-"""Assignments as the network process is told of them."""
+"""Converting assignments and sending them to the network process."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def service(mode: types.PublishMode.ValueType = types.PUBLISH_MODE_INGRESS) -> d
 
 
 def test_a_network_without_a_pool_needs_no_router() -> None:
-    """Host and none networks are not told to the network process."""
+    """The host and none networks are not sent to the network process."""
     assert network_wanted(objects.Network(id="n"), HERE) is None
     network = objects.Network(
         id="n1", ipam=types.Ipam(pools=[types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1/24")])
@@ -74,8 +74,8 @@ def test_a_network_without_a_pool_needs_no_router() -> None:
     assert (wanted.subnet, wanted.gateway) == ("10.0.1.0/24", "10.0.1.1")
 
 
-def test_an_overlay_network_spans_nodes_by_the_data_path() -> None:
-    """An overlay has its identifier, this node's data-path address and the MTU left there; a bridge has none."""
+def test_overlay_network_uses_the_data_path() -> None:
+    """An overlay gets its VNI, the node's data-path address and the overlay MTU. A bridge does not."""
     network = objects.Network(
         id="n1", vni=5000, ipam=types.Ipam(pools=[types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1")])
     )
@@ -88,8 +88,8 @@ def test_an_overlay_network_spans_nodes_by_the_data_path() -> None:
     assert (wanted.vni, wanted.underlay, wanted.mtu) == (0, "", 1450)
 
 
-def test_ipv6_has_the_room_that_it_needs() -> None:
-    """Where the way carries less than IPv6's least, the network keeps that, or the kernel would end IPv6 there."""
+def test_ipv6_keeps_its_minimum_mtu() -> None:
+    """The MTU never drops below the IPv6 minimum, because the kernel would disable IPv6."""
     ipv6 = types.IpamPool(subnet="fd00::/64", gateway="fd00::1")
     for pools, mtu in (([ipv6], 1280), ([types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1")], 1250)):
         wanted = network_wanted(
@@ -99,8 +99,8 @@ def test_ipv6_has_the_room_that_it_needs() -> None:
         assert wanted.mtu == mtu
 
 
-def test_an_encrypted_network_leaves_room_and_never_leaves_in_the_clear() -> None:
-    """Its packets fit with WireGuard's headers, of either family; without a key the network ends at the node."""
+def test_encrypted_network_fits_the_path_and_never_sends_plain_text() -> None:
+    """The MTU allows for WireGuard's headers in both families. Without a key, the network stays on the node."""
     network = objects.Network(
         id="n1", vni=5000, ipam=types.Ipam(pools=[types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1")])
     )
@@ -115,8 +115,8 @@ def test_an_encrypted_network_leaves_room_and_never_leaves_in_the_clear() -> Non
         assert (wanted.vni, wanted.mtu, wanted.encrypted) == (vni, mtu, True)
 
 
-def test_a_service_is_known_by_network() -> None:
-    """Names are given once, addresses of all nodes without their prefix lengths; dnsrr has no virtual address."""
+def test_service_is_converted_per_network() -> None:
+    """Names are deduplicated, addresses lose their prefix lengths, and dnsrr has no virtual IP."""
     known = services_on_networks(service(), HERE, SPANNING)["n1"]
     assert known.aliases == ("web",)
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3", "10.0.1.4"]
@@ -126,8 +126,8 @@ def test_a_service_is_known_by_network() -> None:
     assert services_on_networks(rotating, HERE, SPANNING)["n1"].vip == ""
 
 
-def test_a_task_is_known_by_the_name_of_its_host() -> None:
-    """By the container's name, and by the host name that is given, or made of its id; what is no name is left out."""
+def test_task_is_resolvable_by_hostname() -> None:
+    """A task's aliases are its container name and its hostname or short ID. Invalid DNS names are omitted."""
     told = service()
     first, second = told.networks[0].endpoints
     second.task_id = "0123456789abcdefghijklmno"
@@ -137,8 +137,8 @@ def test_a_task_is_known_by_the_name_of_its_host() -> None:
         assert names == [("h1", expected) if expected else ("h1",), ("0123456789ab",)]
 
 
-def test_there_is_a_way_to_every_task_of_another_node() -> None:
-    """Tasks of other nodes that get no traffic are reached all the same; peers are all nodes but this one."""
+def test_every_remote_task_has_a_route() -> None:
+    """Remote tasks are routable even when they are not load balanced, and all other nodes are peers."""
     known = services_on_networks(service(), HERE, SPANNING)["n1"]
     assert [(each.address, each.node) for each in known.remotes] == [
         ("10.0.1.4", "192.0.2.2"),
@@ -148,15 +148,15 @@ def test_there_is_a_way_to_every_task_of_another_node() -> None:
 
 
 @pytest.mark.parametrize(("here", "spanning"), [(HERE, set[str]()), (Here("a"), SPANNING)])
-def test_without_a_way_no_other_node_is_spoken_of(here: Here, spanning: set[str]) -> None:
-    """On a network that ends at the node, or a node without a data path, only the node's own tasks are known."""
+def test_unreachable_nodes_are_omitted(here: Here, spanning: set[str]) -> None:
+    """A node-local network, or a node without a data path, lists only local tasks."""
     known = services_on_networks(service(), here, spanning)["n1"]
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3"]
     assert (known.remotes, known.peers) == ((), ())
 
 
-def test_published_ports_lead_to_own_tasks_first() -> None:
-    """A node answers for an ingress port with its own tasks, else with others'; for a host port only with its own."""
+def test_published_ports_prefer_local_tasks() -> None:
+    """An ingress port falls back to remote tasks. A host-mode port uses only local ones."""
 
     def endpoints(mode: types.PublishMode.ValueType, here: Here) -> dict[str, tuple[str, ...]]:
         return {port.protocol: port.endpoints for port in published_ports(service(mode), here, SPANNING)}
@@ -169,8 +169,8 @@ def test_published_ports_lead_to_own_tasks_first() -> None:
     assert endpoints(types.PUBLISH_MODE_HOST, elsewhere) == {}
 
 
-def test_a_silent_node_gets_new_connections_only_if_there_is_no_other() -> None:
-    """Its tasks are known by their names as before; a way in by the mesh leads to others, if there are any."""
+def test_unresponsive_node_is_a_last_resort() -> None:
+    """Its tasks still resolve by name, but the routing mesh uses other tasks if there are any."""
     here = Here("c", "192.0.2.3", silent=frozenset({"192.0.2.2"}))
     known = services_on_networks(service(), here, SPANNING)["n1"]
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3", "10.0.1.4"]
@@ -181,8 +181,8 @@ def test_a_silent_node_gets_new_connections_only_if_there_is_no_other() -> None:
     assert {port.endpoints for port in published_ports(lonely, here, SPANNING)} == {("10.0.1.4",)}
 
 
-def test_the_proxy_stands_before_tcp_ports_of_the_mesh() -> None:
-    """Of a service that asks for it; at others, and in host mode, the kernel passes packets on."""
+def test_proxy_handles_only_tcp_ingress_ports() -> None:
+    """The proxy is used only if the service requests it. The kernel forwards all other and host-mode ports."""
 
     def versions(mode: types.PublishMode.ValueType) -> dict[str, int]:
         asking = service(mode)
@@ -194,19 +194,19 @@ def test_the_proxy_stands_before_tcp_ports_of_the_mesh() -> None:
 
 
 class NotedLink:
-    """A network process that notes what it is told."""
+    """A fake link to the network process that records requests."""
 
     connected = True
 
     def __init__(self, status: dict[str, Any] | None = None) -> None:
         self.told: list[tuple[str, dict[str, Any]]] = []
-        #: What it answers when it is asked for that.
+        #: The response to a status request.
         self.status = status or {}
-        #: Told of each operation before it is noted.
+        #: Called with each operation before it is recorded.
         self.on_call: Callable[[str], None] = lambda _operation: None
 
     async def call(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Carries nothing out."""
+        """Records a request."""
         self.on_call(operation)
         await asyncio.sleep(0)
         self.told.append((operation, fields))
@@ -215,12 +215,12 @@ class NotedLink:
     call_now = call
 
     def last(self, operation: str) -> dict[str, Any]:
-        """With what an operation was asked for last."""
+        """Returns the fields of the latest request for an operation."""
         return next(fields for told, fields in reversed(self.told) if told == operation)
 
 
-def test_a_service_leaves_a_network_by_an_update() -> None:
-    """What its neighbours there know of it is taken away, and nothing else is."""
+def test_update_removes_a_service_from_a_network() -> None:
+    """The service is removed from that network only."""
 
     async def play() -> list[tuple[str, dict[str, Any]]]:
         link = NotedLink()
@@ -244,7 +244,7 @@ def test_a_service_leaves_a_network_by_an_update() -> None:
 
 
 async def _apply(sync: NetworkSync, held: Holdings, delta: Delta, confirm: str) -> None:
-    """Returns when the network process has been told."""
+    """Applies a change and waits until it has been sent."""
     requests = sync.apply(held, delta, confirm=confirm)
     while await sync.applied() != confirm:
         pass
@@ -256,8 +256,8 @@ def _with_pool(network_id: str, number: int) -> objects.Network:
     return objects.Network(id=network_id, ipam=types.Ipam(pools=[pool]))
 
 
-def test_a_refused_network_closes_no_ports_of_others() -> None:
-    """Ports are set as a whole; one that leads to a network that the node could not make is left out."""
+def test_refused_network_does_not_close_other_ports() -> None:
+    """Ports are set in one request, which omits those on a network that could not be created."""
 
     async def play() -> dict[str, Any]:
         link = NotedLink({"networks": ["n1"]})
@@ -275,8 +275,8 @@ def test_a_refused_network_closes_no_ports_of_others() -> None:
     assert {port["network_id"] for port in asyncio.run(play())["ports"]} == {"n1"}
 
 
-def test_a_port_stays_open_while_one_of_its_addresses_wants_it() -> None:
-    """Without root all addresses of the host are one port inside: it goes with the last of them."""
+def test_forwarded_port_stays_open_until_its_last_address_is_removed() -> None:
+    """In rootless mode, all host addresses share one internal port."""
 
     async def play() -> list[str]:
         link = NotedLink()
@@ -299,8 +299,8 @@ def test_a_port_stays_open_while_one_of_its_addresses_wants_it() -> None:
     assert asyncio.run(play()) == ["two", "one", protocol.OP_PORT_REMOVE]
 
 
-def test_a_service_that_is_removed_while_it_is_told_stays_away() -> None:
-    """It may be told once more on its way out; everything is told anew then, without it."""
+def test_service_removed_during_a_sync_stays_removed() -> None:
+    """The service may be sent once more, so a full sync without it follows."""
 
     async def play() -> list[dict[str, Any]]:
         link = NotedLink()

@@ -21,7 +21,7 @@ Answer = Callable[[dict[str, object]], dict[str, object] | None]
 
 
 class Server:
-    """A process at the other end; ``answer`` returns what it says, or None to hang up."""
+    """A fake server. Its callback returns the response, or None to close the connection."""
 
     def __init__(self, path: Path, answer: Answer) -> None:
         self.path = path
@@ -29,7 +29,7 @@ class Server:
         self.connections = 0
 
     async def run(self) -> None:
-        """Serves one connection after the other."""
+        """Serves connections one at a time."""
         loop = asyncio.get_running_loop()
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as listener:
             self.path.unlink(missing_ok=True)
@@ -63,8 +63,8 @@ async def with_link(server: Server, link: PacketLink, scenario: Callable[[], obj
                 await task
 
 
-def test_answers_and_refusals_reach_their_asker(tmp_path: Path) -> None:
-    """Each call gets its own answer; a refusal carries the process's kind and sentence."""
+def test_responses_and_errors_reach_their_caller(tmp_path: Path) -> None:
+    """Each call gets its own response, and an error carries the server's kind and message."""
 
     def answer(request: dict[str, object]) -> dict[str, object]:
         if request["op"] == "bad":
@@ -84,8 +84,8 @@ def test_answers_and_refusals_reach_their_asker(tmp_path: Path) -> None:
     asyncio.run(with_link(Server(path, answer), link, scenario))
 
 
-def test_a_lost_connection_fails_what_is_in_flight_and_is_made_again(tmp_path: Path) -> None:
-    """The call that was under way says so, and the next one goes over a new connection after on_connected."""
+def test_lost_connection_fails_pending_calls_and_reconnects(tmp_path: Path) -> None:
+    """The pending call fails, and the next one uses a new connection after on_connected has run."""
     hung_up = []
 
     def answer(request: dict[str, object]) -> dict[str, object] | None:
@@ -114,13 +114,13 @@ def test_a_lost_connection_fails_what_is_in_flight_and_is_made_again(tmp_path: P
     asyncio.run(with_link(server, link, scenario))
 
 
-def test_nobody_there_is_an_error_in_time(tmp_path: Path) -> None:
-    """A call to a process that does not come up ends with LinkLost when its time is over."""
+def test_call_without_a_server_times_out(tmp_path: Path) -> None:
+    """A call to a process that never starts raises LinkLost at its timeout."""
     link = PacketLink("test", tmp_path / "absent")
 
     async def scenario() -> None:
         running = asyncio.create_task(link.run())
-        with pytest.raises(LinkLost, match="did not answer"):
+        with pytest.raises(LinkLost, match="did not respond"):
             await link.call("hello", timeout_s=0.05)
         running.cancel()
 
@@ -142,7 +142,7 @@ def test_an_oversized_request_is_refused_and_the_link_stays(tmp_path: Path) -> N
 
 
 def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> None:
-    """What cannot be set at once is patched in afterwards."""
+    """Items that do not fit in one request are sent as individual patches."""
     link = PacketLink("test", tmp_path / "s", max_request_bytes=1000)
     common = {"host_ip": "", "protocol": "tcp", "padding": "x" * 200}
     items = [{"id": str(number), "published": number, **common} for number in range(20)]

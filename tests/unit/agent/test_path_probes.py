@@ -1,4 +1,4 @@
-"""Packets that tell what a way carries."""
+"""Measuring the path MTU with probes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from orch_agent.network.probe_packets import Packet, path_mtu, ping
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="pings of one's own making need root")
 
 
-def test_ways_of_both_families_are_measured() -> None:
-    """What this host answers itself arrives whole; addresses of nobody are left out."""
+def test_paths_are_measured_for_both_families() -> None:
+    """Full-size packets reach local addresses, and unreachable addresses are omitted."""
     addresses = ["127.0.0.1"]
     if ping([Packet("::1", 1280)]):
         addresses.append("::1")

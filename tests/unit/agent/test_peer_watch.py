@@ -1,4 +1,4 @@
-"""Nodes that stop answering."""
+"""Detecting unresponsive nodes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from orch_agent.network.peer_health import MISSES, Answers
 BOTH = ("192.0.2.1", "192.0.2.2")
 
 
-def test_a_node_is_silent_when_it_misses_some_in_a_row() -> None:
-    """One lost round is nothing; one answer ends the silence."""
+def test_consecutive_misses_mark_a_node_unresponsive() -> None:
+    """One lost round is tolerated, and one reply clears the state."""
     answers = Answers()
     assert answers.take(BOTH, BOTH) == frozenset()
     for _ in range(MISSES - 1):
@@ -17,8 +17,8 @@ def test_a_node_is_silent_when_it_misses_some_in_a_row() -> None:
     assert answers.take(BOTH, BOTH) == frozenset()
 
 
-def test_who_never_answered_is_not_judged() -> None:
-    """A firewall may keep the questions out; and a node that is of no more interest is forgotten."""
+def test_node_that_never_replied_is_ignored() -> None:
+    """A firewall may block pings. A node that is no longer a peer is forgotten."""
     answers = Answers()
     for _ in range(MISSES + 1):
         assert answers.take(BOTH, BOTH[:1]) == frozenset()

@@ -1,4 +1,4 @@
-"""Privileges: what a container asks for, what a node's policy allows, and what they make of the configuration."""
+"""The privileges that a container requests, the node's policy, and the resulting configuration."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ def binding(source: str, *, read_only: bool = False) -> ContainerSpec:
 
 
 @pytest.mark.parametrize("source", ["/", "/etc", "/etc/passwd", "/var", "/var/run/docker.sock", "/srv/../proc"])
-def test_sensitive_binds_are_asked_for(source: str) -> None:
-    """Folders with the node's settings, programs and sockets, what is below them and above them, need a policy."""
+def test_sensitive_binds_need_a_policy(source: str) -> None:
+    """Directories with the node's settings, programs or sockets need a policy, as do their parents and children."""
     assert Policy.of().first_refused(privileges.required_by_container(binding(source))).startswith("bind:")
 
 
 def test_other_binds_need_no_policy() -> None:
-    """Data folders, and the node's time zone for reading, are anybody's."""
+    """Data directories and read-only time zone files are always allowed."""
     assert not Policy.of().first_refused(privileges.required_by_container(binding("/srv/data")))
     assert not Policy.of().first_refused(privileges.required_by_container(binding("/etc/localtime", read_only=True)))
     assert privileges.required_by_container(binding("/etc/localtime")) == ("bind:/etc/localtime",)
 
 
 def test_what_a_policy_allows() -> None:
-    """A policy allows its own word and what is below its path; privileged allows all; nothing is allowed by default."""
+    """A rule allows its privilege and any path below it, "privileged" allows everything, and the default is to deny."""
     asked = ("host-network", "device:/dev/snd/timer", "bind:/etc/ssl")
     assert Policy.of().first_refused(asked) == "host-network"
     assert Policy.of(("host-network", "device:/dev/snd", "bind:/etc")).first_refused(asked) == ""
@@ -49,8 +49,8 @@ def test_what_a_policy_allows() -> None:
     assert Policy.of(("privileged",)).first_refused(asked) == ""
 
 
-def test_policies_are_checked_as_they_are_written() -> None:
-    """A word that is no policy is told with what may be written."""
+def test_invalid_policy_rules_are_rejected() -> None:
+    """The error for an invalid rule lists the valid forms."""
     assert all(
         not privileges.privilege_problem(word) for word in ("privileged", "host-network", "device:/dev/fuse", "bind:/")
     )
@@ -59,7 +59,7 @@ def test_policies_are_checked_as_they_are_written() -> None:
 
 
 def test_the_agent_follows_links(tmp_path: Path) -> None:
-    """A link to a sensitive folder is as sensitive as the folder."""
+    """A link to a sensitive directory is treated like the directory itself."""
     (tmp_path / "link").symlink_to("/etc")
     task = Task()
     task.spec.container.CopyFrom(binding(str(tmp_path / "link")))
@@ -74,8 +74,8 @@ def config_of(task: Task) -> dict[str, object]:
     return config
 
 
-def test_a_device_is_made_and_allowed() -> None:
-    """A device has its node's numbers, the path asked for, and a rule with the permissions asked for."""
+def test_device_is_created_and_allowed() -> None:
+    """A device gets the host's numbers, the requested path and a cgroup rule with the requested permissions."""
     task = Task()
     task.spec.container.devices.append(
         DeviceMapping(host_path="/dev/full", container_path="/dev/mine", permissions="r")
@@ -85,12 +85,12 @@ def test_a_device_is_made_and_allowed() -> None:
     rule = config["linux"]["resources"]["devices"][-1]  # type: ignore[index]
     assert rule == {"allow": True, "type": "c", "major": 1, "minor": 7, "access": "r"}
     task.spec.container.devices[0].host_path = "/etc/hosts"
-    with pytest.raises(TaskFailure, match="no device"):
+    with pytest.raises(TaskFailure, match="not a device"):
         config_of(task)
 
 
-def test_privileged_is_everything_and_its_absence_nothing() -> None:
-    """A privileged task has all capabilities that there are, nothing masked and all devices; another one none of it."""
+def test_only_privileged_tasks_are_unconfined() -> None:
+    """Only a privileged task has all capabilities, all devices and no masked paths."""
     task = Task()
     plain = config_of(task)
     assert "devices" not in plain["linux"]  # type: ignore[operator]
@@ -106,8 +106,8 @@ def test_privileged_is_everything_and_its_absence_nothing() -> None:
 
 
 @pytest.mark.parametrize("asked", ["privileged", "seccomp"])
-def test_no_filter_of_system_calls_where_none_is_asked_for(asked: str) -> None:
-    """A privileged task, and one that asks for seccomp=unconfined, have no filter; another one has the default."""
+def test_seccomp_can_be_disabled(asked: str) -> None:
+    """Privileged tasks and those with seccomp=unconfined have no filter. Other tasks get the default."""
     task = Task()
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
     open_up(config, task)
@@ -121,8 +121,8 @@ def test_no_filter_of_system_calls_where_none_is_asked_for(asked: str) -> None:
     assert config["linux"].get("seccomp") is None
 
 
-def test_a_profile_of_the_services_own() -> None:
-    """It takes the default's place, also in a privileged container; one that cannot be read names the place."""
+def test_custom_seccomp_profile() -> None:
+    """A custom profile replaces the default, even in a privileged container. An error names the invalid field."""
     task = Task()
     task.spec.container.privileges.seccomp = '{"defaultAction": "SCMP_ACT_ALLOW"}'
     task.spec.container.privileges.privileged = True
@@ -135,8 +135,8 @@ def test_a_profile_of_the_services_own() -> None:
             container_config(task, ImageConfig(), ["sh"], [], NODE)
 
 
-def test_leaving_the_default_filter_needs_the_nodes_policy() -> None:
-    """The word is seccomp, for none and for one of the service's own; the default asks for nothing."""
+def test_non_default_seccomp_needs_a_policy() -> None:
+    """Disabling or replacing the default filter requires the seccomp privilege."""
     container = ContainerSpec()
     assert privileges.required_by_container(container) == ()
     container.privileges.seccomp = "unconfined"
@@ -146,8 +146,8 @@ def test_leaving_the_default_filter_needs_the_nodes_policy() -> None:
     assert privileges.privilege_problem("seccomp") == ""
 
 
-def test_namespaces_capabilities_and_rules_are_asked_for() -> None:
-    """The node's namespaces, capabilities that lead out, and devices by number need the node's word; others do not."""
+def test_namespaces_capabilities_and_device_rules_need_a_policy() -> None:
+    """Host namespaces, dangerous capabilities and device rules must be allowed by the node."""
     spec = ContainerSpec(cap_add=["CAP_SYS_ADMIN", "net_admin", "KILL"], device_cgroup_rules=["c 189:* rwm"])
     spec.namespaces.pid = spec.namespaces.uts = "host"
     assert privileges.required_by_container(spec) == ("host-pid", "host-uts", "cap:SYS_ADMIN", "device-rules")
@@ -159,8 +159,8 @@ def test_namespaces_capabilities_and_rules_are_asked_for() -> None:
     assert not any(privileges.privilege_problem(word) for word in ("host-ipc", "cap:SYS_PTRACE", "device-rules"))
 
 
-def test_the_daemons_own_folders_are_sensitive(tmp_path: Path) -> None:
-    """State, keys and sockets of the node's daemon are kept from containers, wherever they are."""
+def test_daemon_directories_are_sensitive(tmp_path: Path) -> None:
+    """Containers cannot mount the daemon's state, keys or sockets, wherever they are stored."""
     spec = binding(str(tmp_path / "state/identity"))
     task = Task(id="t")
     task.spec.container.CopyFrom(spec)
@@ -170,8 +170,8 @@ def test_the_daemons_own_folders_are_sensitive(tmp_path: Path) -> None:
         check_policy(task, policy, NODE, [str(tmp_path / "state")])
 
 
-def test_the_nodes_namespaces() -> None:
-    """A task that shares the node's names has none of its own to set, and with its memory it has its /dev/shm."""
+def test_host_namespaces() -> None:
+    """A task in the host's UTS namespace sets no hostname, and one in its IPC namespace shares its /dev/shm."""
     task = Task(id="t" * 25)
     task.spec.container.namespaces.uts = task.spec.container.namespaces.ipc = "host"
     task.spec.container.device_cgroup_rules.append("c 189:* rw")

@@ -1,4 +1,4 @@
-"""Task statuses on their way to the leader."""
+"""Reporting task statuses to the leader."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def status(state: types.TaskState.ValueType) -> types.TaskStatus:
 
 
 def test_only_the_newest_status_of_a_task_is_sent() -> None:
-    """Statuses that gather while none is on its way collapse to the newest of each task."""
+    """Queued statuses are reduced to the latest one for each task."""
 
     async def scenario() -> None:
         reporter = StatusReporter()
@@ -29,8 +29,8 @@ def test_only_the_newest_status_of_a_task_is_sent() -> None:
     asyncio.run(scenario())
 
 
-def test_nothing_is_sent_while_a_batch_is_on_its_way() -> None:
-    """The next batch waits for the acknowledgement of the last, and then holds what came meanwhile."""
+def test_only_one_batch_is_in_flight() -> None:
+    """The next batch waits for the previous acknowledgement and contains everything queued since."""
 
     async def scenario() -> None:
         reporter = StatusReporter()
@@ -52,7 +52,7 @@ def test_nothing_is_sent_while_a_batch_is_on_its_way() -> None:
 
 
 def test_a_lost_session_loses_no_status() -> None:
-    """What was on its way when the session ended is sent again, unless something newer is there."""
+    """Statuses in flight when a session ends are resent unless newer ones replace them."""
 
     async def scenario() -> None:
         reporter = StatusReporter()

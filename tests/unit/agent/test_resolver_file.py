@@ -29,12 +29,12 @@ HOST = "domain old\nsearch corp.example example\nnameserver 10.0.0.1\nnameserver
         (True, {"search": ["."]}, ["nameserver 10.0.0.1", "nameserver 10.0.0.2", "options edns0"]),
     ],
 )
-def test_a_task_is_answered_by_its_node_and_keeps_the_hosts_domains(
+def test_task_uses_the_node_resolver_and_host_search_domains(
     host_network: bool,  # noqa: FBT001
     dns: dict[str, list[str]],
     expected: list[str],
 ) -> None:
-    """Search domains come from the host unless the service names others; its name servers stand behind the node's."""
+    """Search domains come from the host unless the service sets them. Queries always go to the node's resolver."""
     task = objects.Task()
     task.spec.container.namespaces.network = "host" if host_network else ""
     for key, values in dns.items():
@@ -42,6 +42,6 @@ def test_a_task_is_answered_by_its_node_and_keeps_the_hosts_domains(
     assert resolv_conf(task, HOST).splitlines() == expected
 
 
-def test_a_host_without_domains_gives_none() -> None:
-    """No empty lines come of what is not there."""
+def test_missing_search_domains_are_omitted() -> None:
+    """Absent settings produce no empty lines."""
     assert resolv_conf(objects.Task(), "") == "nameserver 127.0.0.11\noptions ndots:0\n"

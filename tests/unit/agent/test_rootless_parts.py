@@ -1,4 +1,4 @@
-"""What running without root decides before it touches the kernel: places, maps of ids, ports."""
+"""The parts of rootless mode that need no kernel support: directories, ID maps and port forwards."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from orch_agent.rootless.id_maps import Range
 from orch_network.protocol import PublishedPort
 
 
-def test_places_are_those_of_the_user() -> None:
-    """State goes below the user's data folder, sockets below their runtime folder, as the XDG specification has it."""
+def test_directories_follow_xdg() -> None:
+    """State is stored in the user's data directory and sockets in the runtime directory."""
     assert places.state_dir({"HOME": "/home/a"}) == Path("/home/a/.local/share/orch")
     assert places.state_dir({"HOME": "/home/a", "XDG_DATA_HOME": "/data"}) == Path("/data/orch")
     assert places.run_dir({"XDG_RUNTIME_DIR": "/run/user/7"}) == Path("/run/user/7/orch")
 
 
-def test_missing_places_are_named() -> None:
-    """Without a runtime folder or a home the error names the variable and the option that helps."""
+def test_missing_variables_are_reported() -> None:
+    """Without a runtime or home directory, the error names the variable and the alternative option."""
     with pytest.raises(RootlessError, match=r"XDG_RUNTIME_DIR is not set.*--run-dir"):
         places.run_dir({"HOME": "/home/a"})
     with pytest.raises(RootlessError, match=r"HOME is not set.*--state-dir"):
@@ -33,15 +33,15 @@ def test_missing_places_are_named() -> None:
 
 
 def test_ranges_are_found_by_name_and_by_number(tmp_path: Path) -> None:
-    """The user's lines of subuid(5) count, by name or number; those of others and malformed ones do not."""
+    """The user's subuid(5) lines are matched by name or UID. Other and malformed lines are ignored."""
     file = tmp_path / "subuid"
     file.write_text("root:100:10\n0:300:5\nsomebody:1:2\nroot:x:3\nroot:7\n\nroot:500:0\n")
     assert id_maps.delegated(file, 0) == [Range(100, 10), Range(300, 5)]
     assert id_maps.delegated(tmp_path / "absent", 0) == []
 
 
-def test_maps_put_the_user_first_and_ranges_after_each_other() -> None:
-    """Inside, 0 is the user, and 1 and up are the delegated ids without a gap."""
+def test_id_maps_are_contiguous() -> None:
+    """ID 0 maps to the user, and IDs from 1 map to the delegated ranges without gaps."""
     assert id_maps.map_arguments(1000, [Range(100000, 65536), Range(300000, 10)]) == (
         ["0", "1000", "1", "1", "100000", "65536", "65537", "300000", "10"]
     )
@@ -60,7 +60,7 @@ def port(published: int, host_ip: str = "") -> PublishedPort:
 
 
 class Slirp:
-    """Answers as slirp4netns does on its API socket, and keeps forwards; port 9 is refused."""
+    """A fake slirp4netns API that stores forwards and refuses port 9."""
 
     def __init__(self, path: Path) -> None:
         self.forwards: dict[int, tuple[str, str, int]] = {}
@@ -112,8 +112,8 @@ def api(tmp_path: Path) -> Iterator[tuple[Path, Slirp]]:
     served.close()
 
 
-def test_forwards_become_the_published_ports(api: tuple[Path, Slirp]) -> None:
-    """What is missing is added, what is too much removed, what is right left alone, and what is refused tried again."""
+def test_forwards_are_reconciled(api: tuple[Path, Slirp]) -> None:
+    """Missing forwards are added, extra ones removed, correct ones kept and refused ones retried."""
     path, served = api
     forwarder = ports.PortForwarder(path, list)
     forwarder.reconcile(ports.wanted_forwards([port(8080), port(8081, "127.0.0.1"), port(9)]))
@@ -126,13 +126,13 @@ def test_forwards_become_the_published_ports(api: tuple[Path, Slirp]) -> None:
         slirp.ask(path, "add_hostfwd", proto="tcp", host_addr="127.0.0.1", host_port=9)
 
 
-def test_a_refused_port_has_its_reason() -> None:
-    """Below 1024 it is for want of root; above, somebody else listens."""
+def test_refused_port_is_explained() -> None:
+    """A port below 1024 needs root. A higher port is probably in use."""
     assert "need root" in ports.why_refused(("tcp", "0.0.0.0", 80), "failed")
     assert "another program" in ports.why_refused(("tcp", "0.0.0.0", 8080), "failed")
 
 
-def test_nobody_answering_is_an_error_of_the_system(tmp_path: Path) -> None:
-    """A slirp4netns that is gone is an OSError, upon which the forwarder tries again."""
+def test_missing_slirp_raises_os_error(tmp_path: Path) -> None:
+    """An unreachable slirp4netns raises OSError, which makes the forwarder retry."""
     with pytest.raises(OSError, match=os.strerror(2)):
         slirp.ask(tmp_path / "absent.sock", "list_hostfwd")

@@ -1,4 +1,4 @@
-"""One orchd to a state folder, also while the one before it is still dying."""
+"""Only one orchd uses a state directory, even while its predecessor is still exiting."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 from orch_agent import orchd
 
 
-def test_the_lock_of_a_process_that_is_ending_is_waited_for(tmp_path: Path) -> None:
-    """A process that was killed keeps its lock until the kernel lets it go: the next one waits for that."""
+def test_waits_for_the_lock_of_an_exiting_process(tmp_path: Path) -> None:
+    """A killed process holds its lock until it has exited, and the next daemon waits for that."""
     path = tmp_path / "lock"
     held = os.open(path, os.O_RDWR | os.O_CREAT)
     fcntl.flock(held, fcntl.LOCK_EX)
@@ -23,8 +23,8 @@ def test_the_lock_of_a_process_that_is_ending_is_waited_for(tmp_path: Path) -> N
     ending.join()
 
 
-def test_a_lock_that_another_process_keeps_is_not_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A second orchd on the same folder gives up."""
+def test_held_lock_is_not_acquired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second orchd on the same directory gives up."""
     monkeypatch.setattr(orchd, "LOCK_WAIT_S", 0.05)
     path = tmp_path / "lock"
     held = os.open(path, os.O_RDWR | os.O_CREAT)

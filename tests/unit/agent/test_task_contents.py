@@ -1,4 +1,4 @@
-"""Configs and secrets that are templates are filled in for each task."""
+"""Rendering templated configs and secrets for each task."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ def _filled(template: bytes) -> bytes:
 
 
 def test_placeholders() -> None:
-    """Facts, labels, the task's own environment, and the files that it has; what they bring is not filled in again."""
+    """Templates can use task details, labels, variables and the task's files.
+
+    Inserted values are not expanded again.
+    """
     template = (
         b"""{{ .Service.Name }}/{{.Node.Hostname}} {{index .Service.Labels "tier"}} {{env "NAME"}}{{ env "NONE" }}"""
     )
@@ -40,20 +43,20 @@ def test_placeholders() -> None:
     assert _filled(b'{{secret "password"}}{{ secret `/run/secrets/password` }}') == b"{{not filled}} \xff" * 2
 
 
-def test_what_is_no_template_stays() -> None:
-    """Without a template driver contents are taken as they are, bytes that are no text too."""
+def test_plain_content_is_unchanged() -> None:
+    """Without a template driver, content is used verbatim, including binary data."""
     contents = Contents(objects.Task(), NODE, {}, {})
     assert contents.of(_config("c", b"{{.Service.Name}} \xff", templated=False)) == b"{{.Service.Name}} \xff"
 
 
-def test_what_a_task_does_not_have() -> None:
-    """A template gets at nothing that its service does not use."""
+def test_template_cannot_read_unused_objects() -> None:
+    """A template can access only the secrets and configs that its service uses."""
     with pytest.raises(TaskFailure, match="asks for the secret other"):
         _filled(b'{{secret "other"}}')
 
 
-def test_managers_know_what_nodes_know() -> None:
-    """What a manager lets through a node can fill in; the rest of Go's language is refused with its place."""
+def test_managers_and_nodes_accept_the_same_templates() -> None:
+    """A node can render every template that a manager accepts. Other Go syntax is refused with its position."""
     assert set(facts_of(objects.Task(), NODE)) == files.FACTS
     assert files.template_problem(b'{{.Task.ID}} {{env "A"}} { } }}') == ""
     for text in (b"{{range .Service.Labels}}x{{end}}", b"{{.Task.Nothing}}", b'{{secret "a" | upper}}'):

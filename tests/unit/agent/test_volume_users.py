@@ -1,4 +1,4 @@
-"""Which volumes are a task's."""
+"""Determining which volumes a task uses."""
 
 from orch_agent.task.mounts import anonymous_name, mounts_volume
 from orch_model.templates.placeholders import NodeFacts
@@ -7,7 +7,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 
 
 def test_a_task_uses_its_named_and_its_anonymous_volumes() -> None:
-    """Placeholders in a volume's name count as what they stand for; a host path of the same name is no volume."""
+    """Placeholders in volume names are expanded, and a bind mount with the same name does not count."""
     task = Task(id="t1", service_name="db", slot=2)
     task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data-{{.Task.Slot}}", target="/data")
     task.spec.container.mounts.add(type=MOUNT_TYPE_BIND, source="etc", target="/etc")

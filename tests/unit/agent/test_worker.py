@@ -1,4 +1,4 @@
-"""All tasks of a node across deaths of the agent, with a scripted runtime in place of the real one."""
+"""The worker across agent restarts, tested against a scripted runtime."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from unit.agent.scripted import ScriptedPreparation, play
 
 @dataclass
 class ScriptedNode:
-    """The runtime of a node: what runs there, and what it was asked."""
+    """A fake runtime that holds a node's containers and records its calls."""
 
     there: dict[str, ContainerView] = field(default_factory=dict)
     asked: list[str] = field(default_factory=list)
@@ -34,25 +34,25 @@ class ScriptedNode:
     loses_links: int = 0
 
     async def subscribe(self) -> None:
-        """Nothing to say."""
+        """Does nothing."""
 
     async def containers(self) -> dict[str, ContainerView]:
-        """What runs."""
+        """Returns the containers."""
         return dict(self.there)
 
     async def run(self, container_id: str, _request: ContainerRequest) -> ContainerView:
-        """A container that is there, or is being made, is waited for; another one begins."""
+        """Starts a container, or waits for one that already exists."""
         self.asked.append(container_id)
         self.there[container_id] = ContainerView(container_id, 4711, now_ms(), None)
         return self.there[container_id]
 
     async def delete(self, container_id: str) -> None:
-        """Notes it."""
+        """Records the call."""
         self.deleted.append(container_id)
         self.there.pop(container_id, None)
 
     async def delete_now(self, container_id: str) -> None:
-        """The link breaks as often as the script says."""
+        """Raises LinkLost the scripted number of times."""
         if self.loses_links:
             self.loses_links -= 1
             raise LinkLost("the runtime process went away")
@@ -60,33 +60,33 @@ class ScriptedNode:
 
 
 class ScriptedStores(ScriptedPreparation):
-    """Preparation with nothing to sweep."""
+    """A fake preparation with nothing to sweep."""
 
     def sweep(self, _live: Collection[str]) -> None:
-        """Nothing is there."""
+        """Does nothing."""
 
     async def sweep_mounts(self, _live: Collection[str]) -> None:
         pass
 
     def sweep_logs(self, _known: Collection[str]) -> None:
-        """Nothing is there."""
+        """Does nothing."""
 
     def forget(self, _task_id: str) -> None:
-        """Nothing is there."""
+        """Does nothing."""
 
 
 class SilentNetwork:
-    """Takes every change."""
+    """A fake network sync that ignores all changes."""
 
     def apply(self, _held: object, _delta: object, *, confirm: str) -> list[Any]:
-        """Asks for nothing."""
+        """Returns no requests."""
         del confirm
         return []
 
 
 @dataclass
 class Node:
-    """A worker and what is around it."""
+    """A worker with fake dependencies."""
 
     worker: Worker
     runtime: ScriptedNode
@@ -95,13 +95,13 @@ class Node:
     reporter: StatusReporter
 
     async def until(self, task_id: str, state: types.TaskState.ValueType) -> None:
-        """Waits until a task has come to a state."""
+        """Waits until a task reaches a state."""
         async with asyncio.timeout(5):
             while self.state_of(task_id) < state:  # noqa: ASYNC110 -- nobody is told
                 await asyncio.sleep(0.001)
 
     def state_of(self, task_id: str) -> int:
-        """How far a task is; 0 when it is not known."""
+        """Returns a task's state, or 0 if the task is unknown."""
         controller = self.worker.controllers.get(task_id)
         return controller.status.state if controller is not None else 0
 
@@ -144,7 +144,7 @@ def assigned(*tasks: objects.Task) -> dispatcher.AssignmentSet:
 
 
 def remember(folder: Path, task: objects.Task, state: types.TaskState.ValueType) -> None:
-    """What a former agent left behind of a task."""
+    """Writes the record that a previous agent would have left."""
     records = TaskRecords(folder)
     records.write_task(task, Needs())
     records.write_status(task.id, types.TaskStatus(state=state))
@@ -155,8 +155,8 @@ def cancel_lives(worker: Worker) -> None:
         life.cancel()
 
 
-def test_a_leader_that_speaks_before_the_runtime_does_loses_no_task(tmp_path: Path) -> None:
-    """Assignments that come before the node's containers are known change nothing of those that run."""
+def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
+    """Assignments that arrive before containers are adopted do not affect running tasks."""
 
     async def scenario() -> None:
         remember(tmp_path, task_of(), types.TASK_STATE_RUNNING)
@@ -174,8 +174,8 @@ def test_a_leader_that_speaks_before_the_runtime_does_loses_no_task(tmp_path: Pa
     play(scenario)
 
 
-def test_a_container_that_was_being_made_is_asked_for_again(tmp_path: Path) -> None:
-    """The start that an agent did not see the end of is asked for once more, so that its outcome is heard."""
+def test_pending_start_is_requested_again(tmp_path: Path) -> None:
+    """A restarted agent repeats an unfinished start request to learn its outcome."""
 
     async def scenario() -> None:
         remember(tmp_path, task_of(), types.TASK_STATE_STARTING)
@@ -190,8 +190,8 @@ def test_a_container_that_was_being_made_is_asked_for_again(tmp_path: Path) -> N
     play(scenario)
 
 
-def test_a_runtime_that_dies_while_tasks_are_found_again_delays_them_only(tmp_path: Path) -> None:
-    """When the link breaks in the middle of it, tasks are found again on the next one."""
+def test_adoption_is_retried_after_a_runtime_crash(tmp_path: Path) -> None:
+    """If the link breaks during adoption, the tasks are adopted on the next connection."""
 
     async def scenario() -> None:
         remember(tmp_path, task_of(), types.TASK_STATE_RUNNING)
@@ -212,8 +212,8 @@ def test_a_runtime_that_dies_while_tasks_are_found_again_delays_them_only(tmp_pa
     play(scenario)
 
 
-def test_a_task_that_the_leader_forgot_while_the_agent_was_dead_is_stopped(tmp_path: Path) -> None:
-    """It is given up also when the leader speaks before the runtime does."""
+def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
+    """The task is stopped even if the leader connects before the runtime does."""
 
     async def scenario() -> None:
         remember(tmp_path, task_of(), types.TASK_STATE_STARTING)
@@ -230,8 +230,8 @@ def test_a_task_that_the_leader_forgot_while_the_agent_was_dead_is_stopped(tmp_p
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_a_task_needs_is_remembered_whole() -> None:
-    """Networks, secrets and configs come back from a record as they were."""
+def test_dependencies_survive_in_the_record() -> None:
+    """Networks, secrets and configs are restored from a record unchanged."""
     needs = Needs(
         networks={"n": objects.Network(id="n", vni=5)},
         secrets={"s": objects.Secret(id="s", content_digest="x")},
