@@ -20,7 +20,7 @@ def test_mtu_follows_interface_routes_and_probes(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(data_path, "interface_with", lambda _address: ("eth0", interface["mtu"]))
     monkeypatch.setattr(data_path, "route_mtu", routes.get)
     monkeypatch.setattr(
-        data_path.packets, "path_mtu", lambda _addresses, largest: {"192.0.2.2": lost.pop() if lost else largest}
+        data_path.probe_packets, "path_mtu", lambda _addresses, largest: {"192.0.2.2": lost.pop() if lost else largest}
     )
     told: list[int] = []
     path = DataPath(Here("a", "192.0.2.1", 8950), lambda: ["192.0.2.2"], lambda here: told.append(here.mtu))
@@ -60,7 +60,7 @@ def test_path_mtu_below_the_interface_mtu(monkeypatch: pytest.MonkeyPatch) -> No
     """A size measured twice is trusted. For a peer that ignores pings, the interface's MTU applies."""
     monkeypatch.setattr(data_path, "interface_with", lambda _address: ("eth0", 1500))
     monkeypatch.setattr(data_path, "route_mtu", lambda _address: 0)
-    monkeypatch.setattr(data_path.packets, "path_mtu", lambda _addresses, _largest: {"192.0.2.2": 1420})
+    monkeypatch.setattr(data_path.probe_packets, "path_mtu", lambda _addresses, _largest: {"192.0.2.2": 1420})
     path = DataPath(Here("a", "192.0.2.1", 1450), lambda: ["192.0.2.2", "192.0.2.3"], lambda _here: None)
     asyncio.run(path.look())
     assert path.here.mtu == 1370

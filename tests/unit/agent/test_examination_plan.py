@@ -81,4 +81,4 @@ def test_ipv6_needs_its_minimum_mtu() -> None:
     held.networks["six"].spec.enable_ipv6 = True
     assert complaints_about_sizes(held, Here("a", "192.0.2.1"), 1330, 1500) == []
     (complaint,) = complaints_about_sizes(held, Here("a", "192.0.2.1"), 1329, 1500)
-    assert "carry 1330 bytes" in complaint.advice
+    assert "MTU to 1330 bytes" in complaint.advice

@@ -51,7 +51,7 @@ def test_plain_content_is_unchanged() -> None:
 
 def test_template_cannot_read_unused_objects() -> None:
     """A template can access only the secrets and configs that its service uses."""
-    with pytest.raises(TaskFailure, match="asks for the secret other"):
+    with pytest.raises(TaskFailure, match="refers to the secret other"):
         _filled(b'{{secret "other"}}')
 
 
