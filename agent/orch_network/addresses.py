@@ -1,6 +1,6 @@
-"""Addresses and subnets of both families as bytes, without the weight of the ``ipaddress`` module.
+"""IP addresses and subnets as bytes, which avoids the memory cost of the ``ipaddress`` module.
 
-An address is 4 or 16 bytes long; its length says its family.
+The length of an address, 4 or 16 bytes, determines its family.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from orch_network.errors import InvalidRequest
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """An address family. ``number`` is that of sockets, routes and nftables alike (AF_*, NFPROTO_*)."""
+    """An address family. Sockets, routes and nftables all use the same ``number`` (AF_*, NFPROTO_*)."""
 
     number: int
     size_bytes: int
@@ -29,16 +29,16 @@ class Family:
 
     @property
     def header_bytes(self) -> int:
-        """Of a packet."""
+        """The size of the IP header."""
         return 20 if self.size_bytes == 4 else 40
 
     @property
     def words(self) -> int:
-        """32-bit words of an address."""
+        """The size of an address in 32-bit words."""
         return self.size_bytes // 4
 
     def pick(self, ipv4: str, ipv6: str) -> str:
-        """The one of this family."""
+        """Returns the argument that belongs to this family."""
         return ipv4 if self.size_bytes == 4 else ipv6
 
 
@@ -49,16 +49,20 @@ _SUBNETS = {IPV4: (8, 30, "10.0.1.0/24"), IPV6: (16, 126, "fd00:1::/64")}
 
 
 def family_of(address: bytes) -> Family:
-    """The family of an address."""
+    """Returns the family of a packed address."""
     return IPV4 if len(address) == 4 else IPV6
 
 
-# A change of a service names all of its endpoints, and each is looked at in several places.
+# Cached because every service update lists all endpoints, and each one is parsed in several places.
 _pack = lru_cache(maxsize=16_384)(socket.inet_pton)
 
 
 def parse_address(text: str, what: str, family: Family | None = None) -> bytes:
-    """The bytes of an address in its usual form; InvalidRequest names ``what``. Without ``family`` either will do."""
+    """Packs an address of the given family, or of either family by default.
+
+    Raises:
+        InvalidRequest: The address is malformed. The message starts with ``what``.
+    """
     found = family or (IPV6 if ":" in text else IPV4)
     try:
         return _pack(found.number, text)
@@ -69,7 +73,7 @@ def parse_address(text: str, what: str, family: Family | None = None) -> bytes:
 
 
 def format_address(packed: bytes) -> str:
-    """The usual form."""
+    """Returns the text form of a packed address."""
     return socket.inet_ntop(socket.AF_INET if len(packed) == 4 else socket.AF_INET6, packed)
 
 
@@ -87,12 +91,15 @@ class Subnet:
         return int.from_bytes(address, "big") >> shift == int.from_bytes(self.network, "big") >> shift
 
     def overlaps(self, other: Subnet) -> bool:
-        """Whether some address is in both."""
+        """Returns whether the two subnets share an address."""
         return self.network in other or other.network in self
 
 
 def parse_subnet(text: str, what: str, family: Family = IPV4) -> Subnet:
-    """A subnet in the form 10.0.1.0/24, prefix length 8 to 30 (IPv6: 16 to 126), host bits zero."""
+    """Parses a subnet such as 10.0.1.0/24.
+
+    The prefix length must be 8 to 30 (IPv6: 16 to 126), and the host bits must be zero.
+    """
     low, high, example = _SUBNETS[family]
     address, slash, length_text = text.partition("/")
     if not slash or not length_text.isdecimal() or not low <= int(length_text) <= high:
@@ -102,13 +109,13 @@ def parse_subnet(text: str, what: str, family: Family = IPV4) -> Subnet:
     subnet = Subnet(parse_address(address, what, family), int(length_text))
     host_bits = family.bits - subnet.prefix_length
     if int.from_bytes(subnet.network, "big") & ((1 << host_bits) - 1):
-        raise InvalidRequest(f"{what}: {text!r} has bits set beyond its prefix; the address must be the network's own")
+        raise InvalidRequest(f"{what}: {text!r} has host bits set; use the network address")
     return subnet
 
 
 def mac_of(address: bytes) -> bytes:
-    """The locally administered MAC of an address: fixed by it, so that nobody has to learn it.
+    """Derives a locally administered MAC from an address, so that it never has to be learned.
 
-    Of an IPv6 address it is a digest: 40 bits keep the nodes of a cluster apart.
+    IPv6 addresses are hashed to 40 bits, which is enough to distinguish the nodes of a cluster.
     """
     return b"\x02\x42" + address if len(address) == 4 else b"\x06" + blake2b(address, digest_size=5).digest()

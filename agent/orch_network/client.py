@@ -14,7 +14,7 @@ from orch_network.protocol import Network, NodeKey, PublishedPort, Service, Task
 
 
 class NetworkClient:
-    """One connection. Every method raises the failure that the process reports, or ConnectionLost."""
+    """A connection to the control socket. Methods raise the error that the process reports, or ConnectionLost."""
 
     def __init__(self, path: str, timeout_s: float = 10.0) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -28,7 +28,7 @@ class NetworkClient:
             raise ConnectionLost(f"cannot reach the network process at {path}: {failure}; is it running?") from failure
 
     def close(self) -> None:
-        """End the connection."""
+        """Closes the connection."""
         self._socket.close()
 
     def __enter__(self) -> Self:
@@ -40,7 +40,7 @@ class NetworkClient:
         self.close()
 
     def call(self, op: str, **arguments: object) -> Any:
-        """Any operation; returns its ``ok``."""
+        """Calls an operation and returns the ``ok`` field of the response."""
         self._seq += 1
         packet = protocol.request(self._seq, op, **arguments)
         try:
@@ -48,83 +48,83 @@ class NetworkClient:
             data = self._socket.recv(limits.MAX_MESSAGE_BYTES)
         except OSError as failure:
             raise ConnectionLost(
-                f"{op}: the network process did not answer ({failure}); connect and repeat"
+                f"{op}: the network process did not respond ({failure}); reconnect and retry"
             ) from failure
         if not data:
-            raise ConnectionLost(f"{op}: the network process closed the connection; connect and repeat")
+            raise ConnectionLost(f"{op}: the network process closed the connection; reconnect and retry")
         answer = protocol.decode(data)
         if answer.get("seq") != self._seq:
-            raise NetworkFailure(f"{op}: an answer with number {answer.get('seq')}, expected {self._seq}")
+            raise NetworkFailure(f"{op}: the response has sequence number {answer.get('seq')}, expected {self._seq}")
         return protocol.read_answer(answer)
 
     def encryption_key(self) -> str:
-        """The node's public key for encrypted networks; empty where the kernel has no WireGuard."""
+        """Returns the node's WireGuard public key, or "" if the kernel lacks WireGuard."""
         return str(self.call(protocol.OP_KEY)["key"])
 
     def encryption_keys_set(self, keys: Iterable[NodeKey]) -> None:
-        """Replace the keys of other nodes."""
+        """Replaces the public keys of the other nodes."""
         self.call(protocol.OP_KEYS_SET, keys=[to_json(key) for key in keys])
 
     def network_set(self, network: Network) -> None:
-        """Want a network."""
+        """Creates or updates a network."""
         self.call(protocol.OP_NETWORK_SET, network=to_json(network))
 
     def network_remove(self, network_id: str) -> None:
-        """Forget a network that no task and no port uses."""
+        """Removes a network that no task or port uses."""
         self.call(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     def subnets_set(self, subnets: Iterable[str]) -> None:
-        """Replace the cluster's subnets, which routers never forward to the node."""
+        """Replaces the cluster's subnets, which routers never forward to the node."""
         self.call(protocol.OP_SUBNETS_SET, subnets=list(subnets))
 
     def attach(self, task: Task) -> str:
-        """Attach a task; returns the path of its namespace."""
+        """Attaches a task and returns the path of its namespace."""
         return protocol.read_attached(self.call(protocol.OP_ATTACH, task=to_json(task)))
 
     def detach(self, task_id: str) -> None:
-        """Detach a task."""
+        """Detaches a task."""
         self.call(protocol.OP_DETACH, task_id=task_id)
 
     def services_set(self, network_id: str, services: Iterable[Service]) -> None:
-        """Replace all services of a network."""
+        """Replaces all services of a network."""
         self.call(protocol.OP_SERVICES_SET, network_id=network_id, services=[to_json(each) for each in services])
 
     def service_patch(self, network_id: str, service: Service) -> None:
-        """Add or replace one service."""
+        """Adds or replaces a service."""
         self.call(protocol.OP_SERVICE_PATCH, network_id=network_id, service=to_json(service))
 
     def service_remove(self, network_id: str, service_id: str) -> None:
-        """Forget one service."""
+        """Removes a service."""
         self.call(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
 
     def ports_set(self, ports: Iterable[PublishedPort]) -> None:
-        """Replace all published ports."""
+        """Replaces all published ports."""
         self.call(protocol.OP_PORTS_SET, ports=[to_json(each) for each in ports])
 
     def port_patch(self, port: PublishedPort) -> None:
-        """Add or replace one published port."""
+        """Adds or replaces a published port."""
         self.call(protocol.OP_PORT_PATCH, port=to_json(port))
 
     def port_remove(self, protocol_name: str, published: int, host_ip: str = "") -> None:
-        """Close one published port."""
+        """Closes a published port."""
         self.call(protocol.OP_PORT_REMOVE, protocol=protocol_name, published=published, host_ip=host_ip)
 
     def flows_settle(self) -> bool:
-        """Have nothing more sent to backends that were removed; False: ask again, an answer of one is on its way."""
+        """Flushes the flows to removed backends. Returns False if a reply is in flight and the caller must retry."""
         return bool(self.call(protocol.OP_FLOWS_SETTLE)["settled"])
 
     def status(self) -> dict[str, Any]:
-        """Wanted against kernel, warnings, counters."""
+        """Returns the desired and actual object counts, warnings and counters."""
         return dict(self.call(protocol.OP_STATUS))
 
     def stats(self) -> dict[str, Any]:
-        """Counters."""
+        """Returns the counters."""
         return dict(self.call(protocol.OP_STATS))
 
     def reconcile(self) -> list[dict[str, str]]:
-        """Compare and repair now; returns the repairs."""
+        """Reconciles immediately and returns the repairs."""
         return list(self.call(protocol.OP_RECONCILE)["repairs"])
 
     def shutdown(self, *, remove: bool = False) -> None:
-        """End the process; with ``remove``, take down all that it made."""
+        """Stops the process. With ``remove``, it first deletes everything it created."""
         self.call(protocol.OP_SHUTDOWN, remove=remove)

@@ -1,4 +1,4 @@
-"""What the network process counts; read with ``stats``."""
+"""Counters of the network process, reported by the ``stats`` operation."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Duration:
-    """How often something was done and how long it took."""
+    """How often an operation ran and how long it took."""
 
     count: int = 0
     total_s: float = 0.0
     longest_s: float = 0.0
 
     def add(self, seconds: float) -> None:
-        """One more."""
+        """Records one run."""
         self.count += 1
         self.total_s += seconds
         self.longest_s = max(self.longest_s, seconds)
@@ -34,13 +34,13 @@ class Counters:
     flows_forgotten: int = 0
 
     def repaired(self, kind: str) -> None:
-        """Count a repair of drift."""
+        """Counts a repair by kind."""
         self.repairs[kind] = self.repairs.get(kind, 0) + 1
 
     def dns(self, outcome: str) -> None:
-        """Count a DNS query by its outcome."""
+        """Counts a DNS query by outcome."""
         self.dns_queries[outcome] = self.dns_queries.get(outcome, 0) + 1
 
     def failed(self, kind: str) -> None:
-        """Count a failure by kind."""
+        """Counts a failure by kind."""
         self.failures[kind] = self.failures.get(kind, 0) + 1

@@ -14,42 +14,42 @@ from __future__ import annotations
 
 
 class NetworkFailure(Exception):
-    """Base of all errors raised by this package."""
+    """The base class of all errors in this package."""
 
     kind = "internal"
 
 
 class InvalidRequest(NetworkFailure):
-    """Raised by validation: the request is malformed or out of range; repeating it is pointless."""
+    """The request is malformed or out of range. Retrying does not help."""
 
     kind = "invalid"
 
 
 class UnknownObject(NetworkFailure):
-    """Raised when a request names a network, service or task that is not wanted on this node."""
+    """The request refers to a network, service or task that does not exist on this node."""
 
     kind = "not_found"
 
 
 class Conflict(NetworkFailure):
-    """Raised when a request contradicts the wanted state, e.g. an address that another task has."""
+    """The request conflicts with the desired state, for example because another task has the address."""
 
     kind = "conflict"
 
 
 class NetworkLimitExceeded(NetworkFailure):
-    """Raised when a bound of this node is reached; the message names the bound."""
+    """The node has reached a limit, which the message names."""
 
     kind = "limit"
 
 
 class ConnectionLost(NetworkFailure):
-    """Raised by clients when the network process cannot be reached or went away before it answered."""
+    """The client could not reach the network process, or lost the connection before the response arrived."""
 
     kind = "connection_lost"
 
 
-#: Failures that a client rebuilds from the ``kind`` of an answer (a KernelError arrives as NetworkFailure).
+#: The errors that a client reconstructs from a response's ``kind``. Kernel errors arrive as the base class.
 BY_KIND: dict[str, type[NetworkFailure]] = {
     failure.kind: failure for failure in (InvalidRequest, UnknownObject, Conflict, NetworkLimitExceeded, ConnectionLost)
 }

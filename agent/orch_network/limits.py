@@ -1,15 +1,15 @@
-"""Bounds and fixed values of the node's network, each with its unit and reason."""
+"""Limits and constants of the network process."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: Slots per virtual address: divides evenly by 1-6, 8, 10, 12, 15, 20 … backends; 7 backends differ by 6 %.
+#: Slots per VIP. They divide evenly among 1-6, 8, 10, 12, 15 or 20 backends. With 7, shares differ by 6%.
 SLOTS: Final = 120
 
-#: One packet on the control socket; the kernel must find the space for it in one piece.
+#: The largest packet on the control socket. The kernel must allocate it contiguously.
 MAX_MESSAGE_BYTES: Final = 2 << 20
-#: Control connections at a time; the agent needs one.
+#: Concurrent control connections. The agent needs one.
 MAX_CLIENTS: Final = 64
 #: Networks on one node; each costs a namespace and two netlink sockets.
 MAX_NETWORKS: Final = 1024
@@ -22,9 +22,9 @@ MAX_SERVICES_PER_NETWORK: Final = 4096
 MAX_EXTRA_SUBNETS: Final = 1024
 #: Endpoints of one service.
 MAX_ENDPOINTS: Final = 4096
-#: Nodes that clients of one service come through.
+#: Nodes that forward routing mesh clients to one service.
 MAX_PEERS: Final = 4096
-#: Interfaces that a node tells the manager of; hosts of virtual machines have hundreds.
+#: Interfaces that a node reports to the manager. A hypervisor can have hundreds.
 MAX_TOLD_LINKS: Final = 64
 MAX_VNI: Final = (1 << 24) - 1
 #: RFC 7348.
@@ -32,26 +32,26 @@ VXLAN_PORT: Final = 4789
 MAX_ALIASES: Final = 64
 MAX_PORTS: Final = 8192
 MIN_MTU, MAX_MTU = 576, 65535
-#: RFC 8200; the kernel takes IPv6 off links with a smaller one.
+#: RFC 8200. The kernel disables IPv6 on links with a smaller MTU.
 MIN_IPV6_MTU: Final = 1280
 
 RECONCILE_EVERY_S: Final = 30.0
 #: Minimum time between two checks of the node's tables while the host's firewall keeps changing.
 FIREWALL_CHECK_INTERVAL_S: Final = 0.1
-#: Task namespaces made in advance, and as many with a link for each of ``POOL_NETWORKS``; about 100 kB of kernel memory
-#: each. Takes 0.8 ms off a container's start.
+#: Pooled namespaces: this many unlinked ones, plus this many for each of ``POOL_NETWORKS``. Each uses about 100 kB of
+#: kernel memory and saves 0.8 ms when a container starts.
 POOL_SIZE: Final = 8
-#: Networks that tasks came to last.
+#: The number of recently used networks that get prelinked namespaces.
 POOL_NETWORKS: Final = 2
 
 DNS_ADDRESS: Final = "127.0.0.11"
-#: Short, as addresses of tasks come and go; a lookup costs 20 microseconds.
+#: Short, because task addresses change often and a lookup takes only 20 microseconds.
 DNS_TTL_S: Final = 5
-#: Queries that wait for upstream servers, all tasks together.
+#: Forwarded queries in flight across all tasks.
 DNS_MAX_IN_FLIGHT: Final = 1024
-#: So that one task cannot use up what all share.
+#: Prevents one task from exhausting the shared limit.
 DNS_MAX_IN_FLIGHT_PER_TASK: Final = 256
-#: For questions that wait while others are answered: what finds no room is lost, and asked again after five seconds.
+#: The socket buffer for queued queries. A dropped query delays the client by five seconds.
 DNS_BUFFER_BYTES: Final = 1 << 20
 #: Per upstream server.
 DNS_UPSTREAM_TIMEOUT_S: Final = 2.0
@@ -63,7 +63,7 @@ DNS_MAX_TCP_PER_TASK: Final = 32
 
 #: Every task's next hop; it exists only as a permanent neighbour entry.
 GATEWAY_ADDRESS: Final = bytes((169, 254, 1, 1))
-#: The same in IPv6: fe80::1.
+#: The IPv6 next hop, fe80::1.
 GATEWAY_ADDRESS6: Final = bytes.fromhex("fe80" + 13 * "00" + "01")
 #: Locally administered; the same on every router, so that a task's neighbour entry never changes.
 GATEWAY_MAC: Final = bytes.fromhex("026f72636801")
@@ -71,33 +71,33 @@ UPLINK_POOL: Final = bytes((169, 254, 64, 0))
 #: Link-local /30 pairs between the node and its routers: 169.254.64.0 - 169.254.127.255, clear of 169.254.169.254.
 UPLINK_PREFIX_LENGTH: Final = 18
 UPLINK_POOL6: Final = bytes.fromhex("fd6f726368010000" + 8 * "00")
-#: The same in IPv6, /126 pairs: unique local ones (RFC 4193), as link-local ones are not forwarded.
+#: IPv6 uplinks use /126 pairs of unique local addresses (RFC 4193), because link-local ones are not forwarded.
 UPLINK_PREFIX_LENGTH6: Final = 64
 #: Where cloud providers serve a node's credentials: the common IPv4 address, and the IPv6 ones of AWS and Google.
 METADATA_ADDRESSES: Final = ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254")
-#: fd6f:7263:6802::a.b.c.d: how tasks see, in IPv6, the node at IPv4 address a.b.c.d that took a call.
+#: On an IPv6 network, the node with IPv4 address a.b.c.d appears as fd6f:7263:6802::a.b.c.d.
 NODE_NAMES6: Final = bytes.fromhex("fd6f726368020000" + 4 * "00")
 
-#: The nftables table (families ip and, where a network has IPv6, ip6) in the node, in every router and task.
+#: The nftables table in node, router and task namespaces. It is in family ip, and also in ip6 if needed.
 TABLE: Final = "orch"
 #: The node table's chain for the operator's own rules; never changed by orch.
 USER_CHAIN: Final = "user"
-#: How the names of the node's ends of uplinks begin.
+#: The name prefix of the node's end of an uplink.
 UPLINK_PREFIX: Final = "orn-"
 #: The router's end of its uplink.
 ROUTER_UPLINK: Final = "up0"
 #: The router's VXLAN device.
 OVERLAY_LINK: Final = "vx0"
-#: How the names of the routers' ends of tasks' links begin.
+#: The name prefix of the router's end of a task link.
 TASK_LINK_PREFIX: Final = "t-"
-#: Where, below the network process' folder, the proxy finds what it is to do.
+#: The proxy's configuration directory, relative to the root of the network process.
 PROXY_FOLDER: Final = "proxy"
 #: How long a proxy that an upgrade has replaced keeps serving its established connections.
 PROXY_DRAIN_S: Final = 3600.0
-#: What the keeper calls the proxy.
+#: The proxy's name among the keeper's managed processes.
 PROXY_WARD: Final = "proxy"
 
-#: How long a silent flow keeps its address translation, by the name of the sysctl after ``nf_conntrack_``.
+#: How long an idle flow keeps its address translation, by sysctl name without ``nf_conntrack_``.
 MIN_CONNTRACK_TIMEOUTS_S: Final = {
     # RFC 5382, REQ-5: 2 h 4 min until both sides have closed, which outlasts TCP keepalive. The kernel's is 60 s.
     "tcp_timeout_close_wait": 7440,

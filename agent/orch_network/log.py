@@ -1,4 +1,4 @@
-"""Log lines of the network process and the proxy, on standard error."""
+"""Logging to standard error for the network process and the proxy."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ ERROR, WARNING, INFO = 3, 4, 6
 
 
 def write_event(priority: int, event: str, **values: object) -> None:
-    """Write one line of JSON, or drop it if it cannot be written.
+    """Writes one line of JSON, or drops it if the write fails.
 
-    A line for the journal starts with its syslog priority (``sd-daemon(3)``) and has no time of its own.
+    Lines for the journal start with the syslog priority (``sd-daemon(3)``) and have no timestamp.
     """
     record = {"event": event} | {key: str(value) for key, value in values.items()}
     with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
 """The network process: ``python -I -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]``.
 
-Single-threaded, as it enters namespaces. The network namespace in which it is started is the node. It may be killed at
-any moment: the next start takes over from ROOT/wanted and the kernel.
+It is single-threaded because it switches namespaces, and it treats its initial namespace as the host. It can be killed
+at any time: the next process recovers from the journal in ROOT/wanted and from the kernel.
 """
 
 # pathlib is not loaded in this small process
@@ -42,7 +42,7 @@ _USAGE = "usage: python -I -m orch_network.netd --root ROOT --node NAME [--resol
 
 @dataclass(frozen=True, slots=True)
 class NetworkOptions:
-    """The command line."""
+    """The command-line options."""
 
     root: str
     node: str
@@ -50,21 +50,21 @@ class NetworkOptions:
 
 
 def parse_options(arguments: Sequence[str]) -> NetworkOptions:
-    """Read the command line (by hand: argparse would cost more memory than the DNS codec)."""
+    """Parses the command line by hand, because argparse would use more memory than the DNS codec."""
     values = {"--root": "", "--node": "", "--resolv-conf": "/etc/resolv.conf"}
     rest = list(arguments)
     while rest:
         key = rest.pop(0)
         if key not in values or not rest:
-            raise InvalidRequest(f"{key}: unknown option, or its value is missing; {_USAGE}")
+            raise InvalidRequest(f"{key}: unknown option or missing value; {_USAGE}")
         values[key] = rest.pop(0)
     if not values["--root"] or not values["--node"]:
-        raise InvalidRequest(f"--root and --node are needed; {_USAGE}")
+        raise InvalidRequest(f"--root and --node are required; {_USAGE}")
     return NetworkOptions(os.path.abspath(values["--root"]), values["--node"], values["--resolv-conf"])
 
 
 class Netd:
-    """The process: puts the parts together and runs the loop."""
+    """The network process, which connects the components and runs the event loop."""
 
     def __init__(self, options: NetworkOptions) -> None:
         self._options = options
@@ -100,7 +100,7 @@ class Netd:
         self.engine.refill_pool()
 
     def _prepare_node(self) -> None:
-        """On a node's first start nothing has drifted: what is made then is not counted as repaired."""
+        """Sets up a new node before the first reconciliation, so that the setup does not count as a repair."""
         if not self.engine.routers:
             self.engine.node.repair_table()
             self.engine.node.repair_uplinks(())
@@ -117,7 +117,7 @@ class Netd:
         return listener
 
     def run(self) -> None:
-        """Serve until told to stop."""
+        """Serves requests until the process is stopped."""
         wake_read, wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -138,7 +138,7 @@ class Netd:
         self.log("stopped", removed=self._remove)
 
     def _on_keeper_gone(self, _events: int) -> None:
-        """The keeper, which says nothing after its greeting, has died; the next one starts another of us."""
+        """Exits because the keeper has died. The next keeper starts a new network process."""
         self.log("keeper_gone", WARNING)
         self.loop.stop()
 
@@ -162,26 +162,26 @@ class Netd:
         self.log("error", ERROR, why=f"{type(failure).__name__}: {failure}", where=_innermost(failure))
 
     def log(self, event: str, priority: int = INFO, **values: object) -> None:
-        """Log an event of this node."""
+        """Logs an event with the node's name."""
         write_event(priority, event, node=self._options.node, **values)
 
 
 def take_locks(root: str) -> tuple[int, socket.socket]:
-    """Be the only network process of this folder and of this network namespace, until the process ends."""
+    """Locks the root directory and the network namespace against other network processes."""
     folder = os.open(f"{root}/netd.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as failure:
         os.close(folder)
-        raise Conflict(f"another network process runs with --root {root}: stop it first") from failure
-    # Abstract socket names belong to the network namespace: table "orch" and the uplinks of a node have one owner.
+        raise Conflict(f"another network process is running with --root {root}; stop it first") from failure
+    # Abstract socket names are scoped to the network namespace, like the table and uplinks that this lock protects.
     node = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         node.bind(_LOCK_NAME)
     except OSError as failure:
         node.close()
         os.close(folder)
-        raise Conflict("another network process runs in this network namespace: one node has one; stop it") from failure
+        raise Conflict("another network process is running in this network namespace; stop it first") from failure
     return folder, node
 
 
@@ -198,7 +198,7 @@ def _innermost(failure: Exception) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the process; returns its exit code."""
+    """Runs the process and returns its exit code."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

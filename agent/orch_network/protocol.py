@@ -1,15 +1,13 @@
-"""What is said on the control socket: operations, values, encoding.
+"""The control socket protocol: operations, values and encoding.
 
-One JSON object per SOCK_SEQPACKET packet, at most 1 MiB::
+Each SOCK_SEQPACKET packet holds one JSON object of at most `limits.MAX_MESSAGE_BYTES`::
 
     -> {"seq": 7, "op": "attach", "task": {…}}
     <- {"seq": 7, "ok": {…}}                                  or
     <- {"seq": 7, "error": {"kind": "conflict", "message": "…"}}
 
-Answers come in the order of the requests of a connection. Every operation is idempotent: after a lost connection,
-ask again.
-
-What may have an address of each family has the IPv6 one in a field that ends in 6; "" is none.
+Responses arrive in request order. Every operation is idempotent, so a client can retry after a lost connection. Field
+names that end in 6 hold IPv6 addresses, and an empty string means no address.
 """
 
 from __future__ import annotations
@@ -58,13 +56,13 @@ _KEY = re.compile("[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """A network as wanted on this node. ``gateway`` is the router's own address; ``mtu`` in bytes.
+    """The desired state of a network on this node.
 
-    It has IPv4 (``subnet``, ``gateway``), IPv6 (``subnet6``, ``gateway6``) or both.
+    A network has IPv4 (``subnet``, ``gateway``), IPv6 (``subnet6``, ``gateway6``) or both. The gateway is the router's
+    address, and ``mtu`` is in bytes. ``wire`` is the parent interface of a macvlan or ipvlan network.
 
-    With ``wire`` its tasks stand on an interface of the node.
-    With ``vni`` it spans nodes: ``underlay`` is the address of this node that others send its traffic to, by UDP to
-    ``vxlan_port``; ``encrypted``, to the port after it and in no other way. With ``vni`` 0 it ends at this node.
+    A network spans nodes unless ``vni`` is 0. Other nodes send its traffic to ``underlay`` on UDP port ``vxlan_port``,
+    or only to the next higher port if it is ``encrypted``.
     """
 
     id: str
@@ -92,7 +90,7 @@ def _read_extra_subnet(value: object, where: str) -> str:
 
 
 def read_network(value: object, where: str = "network") -> Network:
-    """A validated Network."""
+    """Parses and validates a network."""
     fields = Fields(value, where)
     network = Network(
         id=fields.identifier("id"),
@@ -113,7 +111,7 @@ def read_network(value: object, where: str = "network") -> Network:
     )
     fields.done()
     if not network.subnet and not network.subnet6:
-        raise InvalidRequest(f"{where}: {network.name} has neither subnet nor subnet6; give it one")
+        raise InvalidRequest(f"{where}: {network.name} has neither subnet nor subnet6; set at least one")
     for family in (IPV4, IPV6):
         subnet_text = family.pick(network.subnet, network.subnet6)
         gateway_text = family.pick(network.gateway, network.gateway6)
@@ -140,10 +138,10 @@ class TaskAddress:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A task as wanted; its interfaces are eth0, eth1 … in the order of ``networks``.
+    """The desired state of a task. Its interfaces are eth0, eth1 and so on, in the order of ``networks``.
 
-    ``default_network`` is the network of its default route: one of ``networks``, or "" if it has none. Names that are
-    not ours are asked of ``resolvers``, reached as the task reaches them; without any, of those of the node.
+    ``default_network`` carries the default route, and is empty if the task has no networks. Queries for external names
+    go to ``resolvers`` from inside the task's namespace, or by default to the node's name servers.
     """
 
     task_id: str
@@ -167,7 +165,7 @@ def _read_task_address(value: object, where: str) -> TaskAddress:
 
 
 def _check_addresses(address: str, address6: str, where: str) -> None:
-    """At least one, each of its family."""
+    """Checks that at least one address is set and that each is in the right family."""
     if address or not address6:
         parse_address(address, f"{where}: address", IPV4)
     if address6:
@@ -178,12 +176,12 @@ def _read_resolver(value: object, where: str) -> str:
     text = str(value)
     parse_address(text, where)
     if text == limits.DNS_ADDRESS:
-        raise InvalidRequest(f"{where}: {text} is the address at which the task itself is answered: name another")
+        raise InvalidRequest(f"{where}: {text} is the address of the built-in DNS server; use another server")
     return text
 
 
 def read_task(value: object, where: str = "task") -> Task:
-    """A validated Task; without ``default_network`` the first network is it."""
+    """Parses and validates a task. ``default_network`` defaults to the first network."""
     fields = Fields(value, where)
     task_id = fields.identifier("task_id")
     networks = fields.objects("networks", limits.MAX_NETWORKS_PER_TASK, _read_task_address)
@@ -193,7 +191,7 @@ def read_task(value: object, where: str = "task") -> Task:
     fields.done()
     ids = [network.network_id for network in networks]
     if len(set(ids)) != len(ids):
-        raise InvalidRequest(f"{where}: task {task_id} names a network twice; one address per network")
+        raise InvalidRequest(f"{where}: task {task_id} lists a network twice; use one entry per network")
     if default_network and default_network not in ids:
         raise InvalidRequest(f"{where}: default_network {default_network} is not among the networks of task {task_id}")
     return Task(task_id, networks, default_network, resolvers, stack_id)
@@ -201,7 +199,7 @@ def read_task(value: object, where: str = "task") -> Task:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A running task of a service, on whatever node; ``aliases`` are names of this one (its hostname)."""
+    """A running task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
 
     task_id: str
     slot: int
@@ -212,7 +210,7 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class Remote:
-    """An address, of either family, of a task on another node, and that node's address in the underlay."""
+    """The IPv4 or IPv6 address of a remote task, and the underlay address of its node."""
 
     address: str
     node: str
@@ -220,7 +218,7 @@ class Remote:
 
 @dataclass(frozen=True, slots=True)
 class NamedPort:
-    """A port of a service's tasks that has a name (RFC 2782 calls it the service): ``_http._tcp.web``."""
+    """A named port, such as ``http`` in ``_http._tcp.web``. RFC 2782 calls this name the service."""
 
     name: str
     protocol: str
@@ -229,11 +227,11 @@ class NamedPort:
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A service in a network; without a ``vip`` its name stands for all addresses (dnsrr).
+    """A service on a network. Without a VIP, its name resolves to all endpoints (dnsrr).
 
-    ``endpoints`` may be given traffic. ``remotes`` are all of its tasks on other nodes, those that are starting or
-    stopping as well; ``peers`` the nodes that clients of its published ports come through. ``avoided`` are addresses of
-    endpoints that get no new connection by the virtual address while there are others.
+    ``endpoints`` are the tasks that may receive traffic. ``remotes`` are all tasks on other nodes, including those that
+    are starting or stopping. ``peers`` are the nodes that forward connections to its published ports. The addresses in
+    ``avoided`` get no new VIP connections while other endpoints exist.
     """
 
     id: str
@@ -250,18 +248,18 @@ class Service:
 
 
 class _Known(Generic[T]):
-    """Reads what is told again and again: it is examined once, and is the same object from then on.
+    """A parser that validates each distinct value once and then returns the same object.
 
-    Each telling of a service names all of its tasks, nearly all as before.
+    Every service update lists all tasks, and most of them are unchanged.
     """
 
     def __init__(self, examine: Callable[[object, str], T]) -> None:
         self._examine = examine
-        #: By how they came, in a form that keeps types apart.
+        #: Keyed by the marshalled input, which distinguishes types such as 1 and True.
         self._values: dict[bytes, T] = {}
 
     def read(self, value: object, where: str) -> T:
-        """The value; ``where`` is for errors."""
+        """Returns the parsed value. ``where`` is the prefix for error messages."""
         try:
             key = marshal.dumps(value, 2)  # type: ignore[arg-type]  # what cannot be written raises
         except ValueError:
@@ -310,14 +308,14 @@ def _read_named_port(value: object, where: str) -> NamedPort:
 
 @dataclass(frozen=True, slots=True)
 class NodeKey:
-    """The public key, in hexadecimal, of the node that takes traffic at ``node`` of the underlay."""
+    """The underlay address of a node and its public key in hexadecimal."""
 
     node: str
     key: str
 
 
 def read_node_key(value: object, where: str) -> NodeKey:
-    """A validated NodeKey."""
+    """Parses and validates a node key."""
     fields = Fields(value, where)
     found = NodeKey(fields.text("node"), fields.text("key"))
     fields.done()
@@ -328,7 +326,7 @@ def read_node_key(value: object, where: str) -> NodeKey:
 
 
 def read_service(value: object, where: str = "service") -> Service:
-    """A validated Service."""
+    """Parses and validates a service."""
     fields = Fields(value, where)
     service = Service(
         id=fields.identifier("id"),
@@ -351,11 +349,11 @@ def read_service(value: object, where: str = "service") -> Service:
 
 @dataclass(frozen=True, slots=True)
 class PublishedPort:
-    """A port of the node that leads to a service.
+    """A host port that is forwarded to a service.
 
-    ``host_ip`` "" means every address of the node, "0.0.0.0" and "::" every one of a family. ``endpoints`` are the
-    addresses of its tasks, of both families. With ``proxy_protocol`` 1 or 2 the proxy takes the connections, and tells
-    the tasks who calls, by a header of that version.
+    An empty ``host_ip`` means all host addresses, and "0.0.0.0" or "::" means all addresses of that family.
+    ``endpoints`` holds the task addresses of both families. If ``proxy_protocol`` is 1 or 2, the proxy accepts the
+    connections and sends the client's address in a header of that version.
     """
 
     protocol: str
@@ -369,12 +367,12 @@ class PublishedPort:
 
     @property
     def key(self) -> tuple[str, str, int]:
-        """What makes a port one and the same: (host_ip, protocol, published)."""
+        """The port's identity: (host_ip, protocol, published)."""
         return (self.host_ip, self.protocol, self.published)
 
 
 def read_port(value: object, where: str = "port") -> PublishedPort:
-    """A validated PublishedPort."""
+    """Parses and validates a published port."""
     fields = Fields(value, where)
     port = PublishedPort(
         protocol=fields.text("protocol"),
@@ -390,14 +388,14 @@ def read_port(value: object, where: str = "port") -> PublishedPort:
     if port.protocol not in ("tcp", "udp", "sctp"):
         raise InvalidRequest(f"{where}: protocol {port.protocol!r} cannot be published; use tcp, udp or sctp")
     if port.proxy_protocol and port.protocol != "tcp":
-        raise InvalidRequest(f"{where}: the PROXY protocol is for tcp, not for {port.protocol}")
+        raise InvalidRequest(f"{where}: the PROXY protocol requires tcp, not {port.protocol}")
     if port.host_ip:
         parse_address(port.host_ip, f"{where}: host_ip")
     return port
 
 
 def read_port_key(value: object, where: str = "port") -> tuple[str, str, int]:
-    """What makes a port one and the same, see ``PublishedPort.key``."""
+    """Parses and validates a ``PublishedPort.key``."""
     fields = Fields(value, where)
     key = (fields.text("host_ip", ""), fields.text("protocol"), fields.integer("published", 1, 65535))
     fields.done()
@@ -418,17 +416,17 @@ _FIELD_NAMES: dict[type, tuple[str, ...]] = {}
 
 
 def fields_of(value: Any) -> dict[str, Any]:
-    """The fields of a value of this module; TypeError for anything else. For JSON encoders, as ``default``."""
+    """Returns the fields of a dataclass, or raises TypeError. Suitable as the ``default`` of a JSON encoder."""
     names = _FIELD_NAMES.get(type(value))
     if names is None:
         if not is_dataclass(value):
-            raise TypeError(f"{type(value).__name__} is no value of the protocol")
+            raise TypeError(f"{type(value).__name__} is not a protocol value")
         names = _FIELD_NAMES[type(value)] = tuple(value.__dataclass_fields__)
     return {name: getattr(value, name) for name in names}
 
 
 def to_json(value: Any) -> Any:
-    """A value of this module as plain objects and lists (dataclasses.asdict takes five times as long)."""
+    """Converts a protocol value to dicts and lists, five times faster than ``dataclasses.asdict``."""
     if isinstance(value, tuple):
         return [to_json(item) for item in value]
     if value is None or isinstance(value, str | int | float | list | dict):
@@ -437,7 +435,7 @@ def to_json(value: Any) -> Any:
 
 
 def encode(message: Mapping[str, object]) -> bytes:
-    """One packet; InvalidRequest above the size limit."""
+    """Encodes a packet. Raises InvalidRequest if it exceeds the size limit."""
     data = json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode()
     if len(data) > limits.MAX_MESSAGE_BYTES:
         raise InvalidRequest(f"a message of {len(data)} bytes exceeds {limits.MAX_MESSAGE_BYTES}; use service_patch")
@@ -445,23 +443,23 @@ def encode(message: Mapping[str, object]) -> bytes:
 
 
 def decode(data: bytes) -> dict[str, Any]:
-    """The object of one packet; InvalidRequest if it is none."""
+    """Decodes a packet. Raises InvalidRequest unless it is a JSON object."""
     try:
         message = json.loads(data)
     except (ValueError, RecursionError) as failure:
         raise InvalidRequest(f"a packet is not JSON: {failure}") from failure
     if not isinstance(message, dict):
-        raise InvalidRequest("a packet must hold one JSON object")
+        raise InvalidRequest("a packet must contain one JSON object")
     return message
 
 
 def request(seq: int, op: str, **arguments: object) -> bytes:
-    """A request packet."""
+    """Encodes a request."""
     return encode({"seq": seq, "op": op, **arguments})
 
 
 def read_answer(message: Mapping[str, Any]) -> Any:
-    """The ``ok`` of an answer; raises the failure that it reports."""
+    """Returns the ``ok`` field of a response, or raises the error that it reports."""
     if "error" in message:
         error = message["error"]
         raise BY_KIND.get(error.get("kind", ""), NetworkFailure)(error.get("message", "unknown failure"))
@@ -469,5 +467,5 @@ def read_answer(message: Mapping[str, Any]) -> Any:
 
 
 def read_attached(value: object) -> str:
-    """The answer to ``attach``: the path of the task's namespace."""
+    """Returns the namespace path from an ``attach`` response."""
     return Fields(value, "attached").text("netns")

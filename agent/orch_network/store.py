@@ -1,8 +1,10 @@
-"""The wanted state on disk: a journal of objects, so that a change costs one write however much is wanted.
+"""Stores the desired state in a journal, so that every change costs a single write.
 
-Each line is ``KIND+KEY``, a tab and the object as JSON; without tab and object it says that the object has gone. Of one
-key the last line counts. The folder lies on a tmpfs, as namespaces and kernel tables do not survive a reboot either, so
-nothing is synced: what was written is there after ``kill -9``, but for a line that was cut short.
+Each line holds ``KIND+KEY``, a tab and the object as JSON. A line with only the key deletes the object, and the last
+line for a key wins.
+
+The journal is on a tmpfs and is never synced, because namespaces and kernel tables do not survive a reboot either. All
+complete lines survive ``kill -9``.
 """
 
 # pathlib is not loaded in this small process
@@ -27,24 +29,24 @@ _encode = json.JSONEncoder(separators=(",", ":"), default=fields_of).encode
 
 
 class WantedStore:
-    """Objects by kind and key. Keys are ids joined by ``+``, which no id contains.
+    """A store of objects by kind and key. A key consists of IDs joined by ``+``, which IDs cannot contain.
 
     Args:
-        folder: where the journal lies.
-        on_bad_line: told of each line that cannot be read, and why; it is left out.
+        folder: The directory of the journal.
+        on_bad_line: Called with the location and error of each unreadable line, which is then skipped.
     """
 
     def __init__(self, folder: str, on_bad_line: Callable[[str, Exception], None]) -> None:
         self._folder = folder
         self._path = f"{folder}/journal"
         self._on_bad_line = on_bad_line
-        #: Where the line of each object is: offset and length, without the line's end.
+        #: The offset and length of each object's line, excluding the newline.
         self._lines: dict[str, tuple[int, int]] = {}
         self._live_bytes = 0
         os.makedirs(folder, mode=0o700, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         data = self._read()
-        # What a killed process had not written to its end was not acknowledged either.
+        # An incomplete last line was never acknowledged, so it is safe to drop.
         self._size = data.rfind(b"\n") + 1
         self._is_torn = self._size < len(data)
         offset = 0
@@ -63,11 +65,11 @@ class WantedStore:
             self._lines[name] = (offset, length)
 
     def save(self, kind: str, key: str, value: object) -> None:
-        """Write or replace an object: a dataclass, or what JSON can say."""
+        """Adds or replaces an object, which must be a dataclass or a JSON value."""
         self._append(f"{kind}+{key}", f"\t{_encode(value)}")
 
     def remove(self, kind: str, key: str) -> None:
-        """Forget an object; one that is gone is fine."""
+        """Removes an object if it exists."""
         name = f"{kind}+{key}"
         if name in self._lines:
             self._append(name, "")
@@ -84,15 +86,15 @@ class WantedStore:
         self._note(name, self._size, len(line) - 1 if text else 0)
         self._size += len(line)
         if self._size > _LARGEST_BYTES:
-            with contextlib.suppress(OSError):  # the object is written all the same
+            with contextlib.suppress(OSError):  # the object has already been written
                 self.compact()
 
     def names(self) -> list[str]:
-        """``KIND+KEY`` of all objects, sorted."""
+        """Returns the sorted ``KIND+KEY`` names of all objects."""
         return sorted(self._lines)
 
     def load(self, kind: str, read: Callable[[object], T]) -> Iterator[T]:
-        """All objects of a kind; what ``read`` refuses is reported and left out."""
+        """Yields all objects of a kind. Objects that ``read`` rejects are reported and skipped."""
         data = self._read()
         for name in self.names():
             if not name.startswith(f"{kind}+"):
@@ -106,7 +108,7 @@ class WantedStore:
             yield value
 
     def compact(self) -> None:
-        """Leave what is outdated behind, where it is most of the journal; for a moment when nobody waits."""
+        """Rewrites the journal if most of it is obsolete. This is best done between requests."""
         if self._size < _WORTHWHILE_BYTES + 2 * self._live_bytes:
             return
         data = self._read()
@@ -131,11 +133,11 @@ class WantedStore:
             offset += len(line) + 1
 
     def close(self) -> None:
-        """Release the file."""
+        """Closes the file."""
         os.close(self._fd)
 
     def clear(self) -> None:
-        """Forget everything, the folder included."""
+        """Deletes the journal and its directory."""
         self.close()
         for path in (self._path, f"{self._path}.new"):
             with contextlib.suppress(FileNotFoundError):

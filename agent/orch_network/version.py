@@ -1,4 +1,4 @@
-"""The version that the network process and the proxy state, so that the agent can replace them after an upgrade."""
+"""The version that the network process and the proxy report, so that the agent can replace them after an upgrade."""
 
 # pathlib is not loaded in these small processes
 # ruff: noqa: PTH120, PTH123
@@ -12,7 +12,7 @@ from typing import Final
 import orch_kernel
 
 PROTOCOL_VERSION: Final = 1
-#: The proxy has no control socket. It writes its version to this file in its folder.
+#: The proxy has no control socket, so it writes its version to this file in its directory.
 PROXY_VERSION_FILE: Final = "version.json"
 
 

@@ -1,4 +1,4 @@
-"""Networks whose tasks stand on the wire of one of the node's own interfaces: which interface, and in what way."""
+"""The settings that attach a macvlan or ipvlan network to a host interface."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _MODES = {"macvlan": MACVLAN_MODES, "ipvlan": IPVLAN_MODES}
 
 @dataclass(frozen=True, slots=True)
 class Wire:
-    """``kind`` is macvlan or ipvlan, ``parent`` the node's interface (``eth0``, or ``eth0.10`` for a VLAN on it)."""
+    """The driver (``kind``), host interface and mode of a direct network.
+
+    ``parent`` can name a VLAN, as in ``eth0.10``.
+    """
 
     kind: str
     parent: str
@@ -23,14 +26,14 @@ class Wire:
 
 
 def read_wire(value: object, where: str) -> Wire | None:
-    """A validated Wire; None for a network that has a router."""
+    """Parses and validates the settings. Returns None for a routed network."""
     if value is None:
         return None
     fields = Fields(value, where)
     wire = Wire(fields.text("kind"), fields.text("parent"), fields.text("mode"))
     fields.done()
     if wire.kind not in _MODES or wire.mode not in _MODES[wire.kind]:
-        raise InvalidRequest(f"{where}: {wire.kind!r} in mode {wire.mode!r} is not known")
+        raise InvalidRequest(f"{where}: unknown driver {wire.kind!r} or mode {wire.mode!r}")
     if not _LINK_NAME.match(wire.parent) or wire.parent in (".", ".."):
-        raise InvalidRequest(f"{where}: {wire.parent[:40]!r} cannot be the name of an interface")
+        raise InvalidRequest(f"{where}: {wire.parent[:40]!r} is not a valid interface name")
     return wire

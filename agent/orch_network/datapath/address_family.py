@@ -1,4 +1,4 @@
-"""One address family of a network on this node: subnet, gateway, uplink addresses, rules, balancing."""
+"""A router's state for one address family: subnet, gateway, uplink addresses, rules and load balancing."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from orch_network.protocol import Network
 
 @dataclass(frozen=True, slots=True)
 class Uplink:
-    """The pair of addresses between the node and a router, number ``index`` of the pool of each family."""
+    """The link between the node and a router. It uses address pair number ``index`` of each family's pool."""
 
     index: int
 
     def node_address(self, family: Family) -> bytes:
-        """The node's end."""
+        """Returns the address of the node's end."""
         return self._address(family, 1)
 
     def router_address(self, family: Family) -> bytes:
-        """The router's end: where the node sends what is published."""
+        """Returns the address of the router's end, which receives the traffic of published ports."""
         return self._address(family, 2)
 
     @property
@@ -42,7 +42,7 @@ class Uplink:
 
     @staticmethod
     def prefix_length(family: Family) -> int:
-        """That of both ends."""
+        """Returns the prefix length of both ends."""
         return family.bits - 2
 
     def _address(self, family: Family, host: int) -> bytes:
@@ -51,7 +51,10 @@ class Uplink:
 
 
 class Side:
-    """What a router has once per address family. ``node_name`` is how this node is known to tasks, b"" if it is not."""
+    """The IPv4 or IPv6 part of a router.
+
+    ``node_alias`` is the address by which remote tasks know this node. It is empty if the network is local to the node.
+    """
 
     def __init__(self, family: Family, network: Network, uplink: Uplink) -> None:
         self.family = family
@@ -63,13 +66,13 @@ class Side:
         self.next_hop = uplink.node_address(family)
         self.balancing = Balancing(family)
         self.node_name = b""
-        self._what = f"balance network {network.name}"
+        self._what = f"update the load balancer of network {network.name}"
         self._internal = network.internal
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
 
     def update(self, network: Network) -> None:
-        """Takes over the subnets that were added to the network, and its overlay port."""
+        """Applies the network's added subnets and overlay port."""
         self._vxlan_port = network.vxlan_port
         if self.family is IPV4:
             self.extra_subnets = tuple(parse_subnet(text, "subnet") for text in network.extra_subnets)
@@ -83,7 +86,7 @@ class Side:
         return address in self.subnet or any(address in subnet for subnet in self.extra_subnets)
 
     def ruleset(self) -> Ruleset:
-        """The constant rules."""
+        """Returns the router's static rules."""
         return router_ruleset(
             self.subnets,
             self.gateway,
@@ -95,42 +98,42 @@ class Side:
         )
 
     def open(self, nftables: Nftables) -> None:
-        """Use the router's packet filter."""
+        """Connects to nftables in the router's namespace."""
         self._nftables = nftables.of(self.family)
 
     def install(self) -> None:
-        """Make the table of a new router."""
+        """Creates the table of a new router."""
         install(self._nftables, self.ruleset())
 
     def learn(self) -> None:
-        """Take the owners of slots from the kernel: a restart moves no flow."""
+        """Reads the slot assignments from the kernel, so that a restart does not move any flow."""
         for set_name in (ROUTER_BACKENDS, ROUTER_PUBLISHED):
             self.balancing.learn(self._nftables.elements(limits.TABLE, set_name))
 
     def change(self, changes: Changes) -> None:
-        """Make a change of the balancing, in one atomic batch."""
+        """Applies load balancer changes in one atomic batch."""
         batch = self._nftables.batch(self._what)
         for set_name, (before, after) in changes.items():
             change_elements(batch, set_name, before, after)
         try:
             self._nftables.commit(batch)
         except KernelError:
-            # Somebody changed the table by hand, so the difference does not apply: compare with what is there.
+            # The table was edited by hand, so the delta does not apply. Fall back to a full comparison.
             self.repair_table()
 
     def repair_table(self) -> list[tuple[str, str]]:
-        """Make rules and elements what they should be; returns (kind, what was wrong)."""
+        """Repairs rules and set elements. Returns the repairs as (kind, detail)."""
         found = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
         elements = repair_elements(self._nftables, self.balancing.wanted_elements())
         return found + [("router-elements", text) for text in elements]
 
     def tracked_addresses(self) -> set[bytes]:
-        """The addresses of this network that have tracked flows."""
+        """Returns the addresses in this network that have conntrack entries."""
         tracked = conntrack.tracked_addresses(self._nftables.netlink, self.family)
         return {address for address in tracked if address in self}
 
     def forget_stale_flows(self, gone: Collection[bytes], *, spare_unanswered: bool) -> conntrack.Forgotten:
-        """Drop tracked flows of removed backends, and all of addresses that nobody has any longer."""
+        """Deletes the conntrack entries of removed backends and released addresses."""
         stale = self.balancing.take_stale()
         gone = {address for address in gone if len(address) == self.family.size_bytes}
         if not stale and not gone:
@@ -143,11 +146,11 @@ class Side:
 
 
 def sides_of(network: Network, uplink: Uplink) -> tuple[Side, ...]:
-    """The families that a network has."""
+    """Creates the state for each address family of a network."""
     wanted = ((IPV4, network.subnet), (IPV6, network.subnet6))
     return tuple(Side(family, network, uplink) for family, subnet in wanted if subnet)
 
 
 def covering(sides: Iterable[Side], address: bytes) -> Side | None:
-    """The side whose subnet has an address."""
+    """Returns the state whose subnets contain an address, or None."""
     return next((side for side in sides if address in side), None)

@@ -1,6 +1,6 @@
-"""Which backend serves each slot of a network's virtual addresses and published ports, in one address family. Pure.
+"""Load balancer state: assigns backends to the slots of a network's VIPs and published ports.
 
-Each change returns what it means for the router's sets: for each set by name the elements before and after.
+This module does no I/O. Every update returns the old and new elements of each affected nftables set.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]
 
 @dataclass(slots=True)
 class Balanced:
-    """A virtual address, or a published port, and who serves it; ``holder`` is the service that has the address."""
+    """The backends of a VIP or published port. ``holder`` is the ID of the service that owns the VIP."""
 
     owners: Owners
     members: tuple[bytes, ...] = ()
@@ -37,7 +37,7 @@ class Balanced:
 
 
 class Balancing:
-    """The services and ports of one network, and who serves them."""
+    """The services, ports and backends of one network in one address family."""
 
     def __init__(self, family: Family = IPV4) -> None:
         self._family = family
@@ -50,7 +50,7 @@ class Balancing:
         self._stale_backends: set[bytes] = set()
 
     def learn(self, elements: Mapping[bytes, bytes]) -> None:
-        """Take the owners of slots from the kernel's elements of one set: a restart moves no flow."""
+        """Records the slot assignments found in a kernel set, so that a restart does not move any flow."""
         for key, data in elements.items():
             owners = self._learned.setdefault(key[:-4], [None] * limits.SLOTS)
             slot = read_slot_word(key[-4:])
@@ -58,7 +58,7 @@ class Balancing:
                 owners[slot] = data[: self._family.size_bytes]
 
     def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
-        """After a restart: want these again, with the slots as they were learned."""
+        """Restores services and ports after a restart, keeping the learned slot assignments."""
         for service in services:
             self.services[service.id] = service
             self._hairpin.update(self._hairpin_addresses(service))
@@ -69,7 +69,7 @@ class Balancing:
         self._learned.clear()
 
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> Changes:
-        """Replace services and remove others. What it costs depends on these alone."""
+        """Updates some services and removes others. The cost does not depend on the remaining services."""
         vips: dict[bytes, Owners] = {}
         hairpins: dict[bytes, bool] = {}
         for service_id in removed:
@@ -95,7 +95,7 @@ class Balancing:
     def _replace(
         self, old: Service | None, new: Service | None, vips: dict[bytes, Owners], hairpins: dict[bytes, bool]
     ) -> None:
-        """Take one service in; notes how what it touches was before, unless that is noted already."""
+        """Replaces a service, and records the original state of what it changes in ``vips`` and ``hairpins``."""
         old_vip, new_vip = (self._vip(service) if service is not None else b"" for service in (old, new))
         for vip in filter(None, (old_vip, new_vip)):
             present = self._vips.get(vip)
@@ -114,12 +114,12 @@ class Balancing:
                     del self._hairpin[address]
 
     def holder_of(self, vip: str) -> str | None:
-        """The service that has a virtual address; None if it is free, or of the other family."""
+        """Returns the ID of the service that owns a VIP, or None if the VIP is free or in the other family."""
         balanced = self._vips.get(parse_address(vip, "vip"))
         return balanced.holder if balanced is not None else None
 
     def _vip(self, service: Service) -> bytes:
-        """The service's virtual address of this family; empty if it has none."""
+        """Returns the service's VIP in this family, or b"" if it has none."""
         text = self._family.pick(service.vip, service.vip6)
         return parse_address(text, "vip") if text else b""
 
@@ -131,7 +131,7 @@ class Balancing:
         return [parse_address(text, "endpoint") for text in texts]
 
     def _hairpin_addresses(self, service: Service) -> list[bytes]:
-        """Endpoints that may be balanced to themselves."""
+        """Returns the endpoints whose own connections may be balanced back to them."""
         return self._endpoints(service) if self._vip(service) else []
 
     def _assign_vip(self, service: Service) -> None:
@@ -155,7 +155,7 @@ class Balancing:
         return _slot_elements(vip, balanced.owners) if balanced is not None else {}
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> Changes:
-        """Replace the ports that lead into this network, by (protocol, published)."""
+        """Replaces the network's published ports, keyed by (protocol, published)."""
         before = self._published_elements()
         for key in self._published.keys() - ports.keys():
             self._stale_backends |= set(self._published.pop(key)[1].members)
@@ -165,7 +165,7 @@ class Balancing:
         return {ROUTER_PUBLISHED: (before, self._published_elements())}
 
     def put_port(self, port: PublishedPort) -> Changes:
-        """Add or replace one port."""
+        """Adds or replaces a port."""
         key = (port.protocol, port.published)
         before = self._port_elements(key)
         self._assign_port(key, port)
@@ -173,7 +173,7 @@ class Balancing:
         return {ROUTER_PUBLISHED: (before, self._port_elements(key))}
 
     def remove_port(self, key: tuple[str, int]) -> Changes:
-        """Remove one port; one that is gone is fine."""
+        """Removes a port if it exists."""
         before = self._port_elements(key)
         if self.ports.pop(key, None) is not None:
             self._stale_backends |= set(self._published.pop(key)[1].members)
@@ -202,7 +202,7 @@ class Balancing:
         return {element: data for key in self._published for element, data in self._port_elements(key).items()}
 
     def wanted_elements(self) -> dict[str, dict[bytes, bytes]]:
-        """All elements by set."""
+        """Returns the desired elements of each set."""
         backends: dict[bytes, bytes] = {}
         for service in self.services.values():
             backends.update(self._backend_elements(self._vip(service)))
@@ -213,7 +213,7 @@ class Balancing:
         }
 
     def take_stale(self) -> set[bytes]:
-        """The backends that have been removed since the last call and serve nothing else."""
+        """Returns the backends that were removed since the last call and serve nothing else."""
         if not self._stale_backends:
             return set()
         stale = {address for address in self._stale_backends if address not in self._hairpin}
@@ -221,16 +221,16 @@ class Balancing:
         return stale.difference(*(balanced.members for _, balanced in self._published.values()))
 
     def keep_stale(self, backends: set[bytes]) -> None:
-        """Have ``take_stale`` return them again."""
+        """Queues backends for the next ``take_stale`` call."""
         self._stale_backends |= backends
 
     def overfull(self) -> list[str]:
-        """The virtual addresses with more backends than slots."""
+        """Returns the VIPs that have more backends than slots."""
         return [format_address(vip) for vip, each in self._vips.items() if len(each.members) > limits.SLOTS]
 
 
 def _next_owners(previous: Balanced | None, members: tuple[bytes, ...], learned: Sequence[bytes | None]) -> Owners:
-    """Who serves each slot from now on. One that takes the place of another is the common case, in each update."""
+    """Returns the new owner of each slot, with a fast path for the one-for-one swaps of a rolling update."""
     if previous is None:
         return slots.assign(learned, members)
     if previous.members == members:
@@ -244,7 +244,7 @@ def _next_owners(previous: Balanced | None, members: tuple[bytes, ...], learned:
 def _add_differences(
     prefix: bytes, old: Owners, new: Owners, before: dict[bytes, bytes], after: dict[bytes, bytes]
 ) -> None:
-    """The elements of the slots whose owner changes."""
+    """Adds the elements of the slots that change owner to ``before`` and ``after``."""
     if old is new:
         return
     for slot, (was, now) in enumerate(zip(old, new, strict=True)):

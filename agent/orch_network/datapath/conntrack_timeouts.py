@@ -7,7 +7,7 @@ from orch_network.kernel import netns
 
 
 def raise_timeouts() -> list[str]:
-    """Raise the current namespace's timeouts to orch's minimums. Longer ones stay.
+    """Raises the current namespace's timeouts to orch's minimums. Longer timeouts are left alone.
 
     Returns:
         The names of the sysctls that were changed.

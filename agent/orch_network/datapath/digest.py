@@ -6,5 +6,5 @@ from _blake2 import blake2b
 
 
 def short_digest(data: bytes, size_bytes: int) -> str:
-    """A BLAKE2b digest in hexadecimal, ``2 * size_bytes`` characters."""
+    """Returns a BLAKE2b digest as ``2 * size_bytes`` hexadecimal digits."""
     return blake2b(data, digest_size=size_bytes).hexdigest()

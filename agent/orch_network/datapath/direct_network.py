@@ -1,7 +1,7 @@
-"""Networks of the drivers macvlan and ipvlan: tasks stand on the wire of one of the node's interfaces.
+"""Direct networks (macvlan and ipvlan), which attach tasks to the LAN of a host interface.
 
-Such a network has a router like any other, which keeps its services and is looked after in the same way, but no task
-goes through it: a task's link is made on the node's interface, with an address of the subnet that is there.
+A direct network still has a router, which tracks its services and is reconciled like any other. No traffic passes
+through it: each task's link is a child of the host interface and has an address in the LAN's subnet.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.protocol import Network
 from orch_network.wire import Wire
 
-#: Marks the VLAN interfaces that were made here, and so may be removed.
+#: Marks the VLAN interfaces that orch created and may therefore remove.
 _ALIAS = "orch"
 
 
 class Wires:
-    """The node's interfaces that networks stand on. VLAN interfaces are made for the first and go with the last one."""
+    """The host interfaces that direct networks use. VLAN interfaces are created on demand and removed when unused."""
 
     def __init__(self) -> None:
         self._link = NetlinkSocket(NETLINK_ROUTE)
         self._wanted: dict[str, str] = {}
 
     def want(self, network_id: str, parent: str) -> None:
-        """A network stands on an interface from now on."""
+        """Records that a network uses an interface."""
         self._wanted[network_id] = parent
 
     def release(self, network_id: str) -> None:
-        """A network is gone; its interface goes if it was made for it and no other needs it."""
+        """Releases a network's interface, and removes it if orch created it and no other network uses it."""
         self._wanted.pop(network_id, None)
         self.remove_stale()
 
     def remove_stale(self) -> list[tuple[str, str]]:
-        """Remove VLAN interfaces that were made here and that nothing needs; returns (kind, what was wrong)."""
+        """Removes unused VLAN interfaces that orch created. Returns the repairs as (kind, detail)."""
         stale = [
             link.name
             for link in rt.links_by_name(self._link).values()
@@ -54,7 +54,7 @@ class Wires:
         return [("stale-vlan", f"interface {name} belongs to no network") for name in stale]
 
     def parent(self, name: str) -> rt.Link:
-        """An interface of the node; ``eth0.10`` is made on eth0 if it is not there."""
+        """Returns a host interface. A missing VLAN interface such as ``eth0.10`` is created first."""
         links = rt.links_by_name(self._link)
         found = links.get(name)
         if found is not None:
@@ -62,7 +62,7 @@ class Wires:
         base, dot, number = name.rpartition(".")
         below = links.get(base) if dot and number.isdecimal() and 0 < int(number) < 4095 else None
         if below is None:
-            raise Conflict(f"this node has no interface {name}: make it, or name another parent")
+            raise Conflict(f"this node has no interface {name}: create it, or choose another parent")
         self._link.execute(sublinks.create_vlan(name, below.index, int(number), _ALIAS))
         made = rt.links_by_name(self._link).get(name)
         if made is None:
@@ -70,7 +70,7 @@ class Wires:
         return made
 
     def attach(self, wire: Wire, mac: bytes, mtu: int, there: LinkPlace) -> None:
-        """Make a task's link."""
+        """Creates a task's link."""
         parent = self.parent(wire.parent)
         wanted = sublinks.Sublink(
             kind=wire.kind,
@@ -87,7 +87,7 @@ class Wires:
 
 @dataclass(frozen=True, slots=True)
 class DirectNetworkContext:
-    """What a segment shares with the others of its node; ``task_path`` tells where a task's namespace is mounted."""
+    """State shared by all direct networks on a node. ``task_path`` returns the mount point of a task's namespace."""
 
     wires: Wires
     namespaces: netns.Namespaces
@@ -95,7 +95,7 @@ class DirectNetworkContext:
 
 
 class Segment(Router):
-    """The part of a wire that this node's tasks of one network stand on."""
+    """A macvlan or ipvlan network on this node."""
 
     def __init__(
         self, network: Network, uplink: Uplink, path: str, link_name: str, around: DirectNetworkContext
@@ -108,16 +108,16 @@ class Segment(Router):
         around.wires.want(network.id, wire.parent)
 
     def wire_gateway(self, side: Side) -> bytes | None:
-        """The gateway on the wire; an internal network has no way out."""
+        """Returns the LAN's gateway, or b"" for an internal network."""
         return b"" if self.network.internal else side.gateway
 
     @property
     def links_ahead(self) -> bool:
-        """Not on a wire: a link is somebody there."""
+        """Always False, because an unused link would be visible on the LAN."""
         return False
 
     def attach(self, task_id: str, addresses: tuple[bytes, ...], there: LinkPlace, spare: int = 0) -> None:
-        """Make a task's link on the node's interface."""
+        """Creates a task's link on the parent interface."""
         assert not spare
         self._around.wires.attach(self._wire, mac_of(addresses[0]), self.network.mtu, there)
         self._hold(task_id, addresses)
@@ -127,20 +127,20 @@ class Segment(Router):
         self.task_of_address.update(dict.fromkeys(addresses, task_id))
 
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
-        """After a restart: what is missing inside the task's namespace is found when that is looked at."""
+        """Registers a task after a restart. Reconciling the task's namespace detects a missing link."""
         self._hold(task_id, addresses)
         return True
 
     def has_link(self, task_id: str) -> bool:
-        """There is no end of it here: see ``adopt``."""
+        """Returns whether the task is attached. Its link has no end in the router that could be checked."""
         return task_id in self.tasks
 
     def cut_off(self, task_id: str) -> None:
-        """Remove a task's link, which ``detach`` does at once."""
+        """Removes a task's link immediately, like ``detach``."""
         self.detach(task_id)
 
     def detach(self, task_id: str) -> None:
-        """Remove a task's link at once: a namespace may linger, and its address may be another task's by then."""
+        """Removes a task's link immediately, because the namespace may linger after the address is reassigned."""
         held = self.tasks.pop(task_id, None)
         if held is None:
             return
@@ -165,6 +165,6 @@ class Segment(Router):
             link.close()
 
     def leave_node(self) -> None:
-        """Let go of the interface as well."""
+        """Removes the network from the host and releases its parent interface."""
         super().leave_node()
         self._around.wires.release(self.network.id)

@@ -1,11 +1,11 @@
-"""Encrypted traffic between nodes: a namespace whose only way out is a WireGuard device.
+"""Encrypts traffic between nodes, using a namespace whose only exit is a WireGuard device.
 
-The VXLAN devices of encrypted networks have their sockets in it. So what they send leaves the node by WireGuard or not
-at all, and what arrives for them in the clear finds no socket: no rule has to see to that, and none can be forgotten.
-The device's own packets go by the node's namespace. Inside, nodes have the addresses that they have outside.
+The VXLAN sockets of encrypted networks live in this namespace. Their traffic can only leave through WireGuard, and
+plaintext packets never reach them, so no firewall rule is needed. WireGuard's own UDP socket is in the host namespace.
+Nodes have the same addresses inside and outside.
 
-The private key is made here, handed to the kernel and forgotten: it is on no disk, and another one after a restart of
-the host or the loss of the device.
+The private key is generated here and stored only in the kernel. It changes when the host reboots or the device is
+recreated.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ _DEVICE = "wg0"
 
 
 class Encryption:
-    """The namespace and its device; both are made by ``open`` where the kernel has WireGuard."""
+    """The encryption namespace and its device. ``open`` creates both if the kernel supports WireGuard."""
 
     def __init__(self, namespaces: netns.Namespaces, path: str) -> None:
-        #: The node's public key; empty where nothing can be encrypted.
+        #: The node's public key, or empty if encryption is unavailable.
         self.key = b""
         self._path = path
         self._namespaces = namespaces
@@ -45,13 +45,13 @@ class Encryption:
         self._generic: NetlinkSocket
 
     def open(self) -> bool:
-        """Take possession of what an earlier process left, or make it. True if sockets in it were lost by that."""
+        """Adopts or creates the namespace. Returns True if it is new, in which case earlier sockets are lost."""
         try:
             self._family = wireguard.find_family()
             return self._open() if self._family else False
         except KernelError as failure:
-            # The other networks of the node need none of this.
-            self._family, self._why_not = 0, f"WireGuard does not work there: {failure}"
+            # Unencrypted networks must keep working.
+            self._family, self._why_not = 0, f"WireGuard failed: {failure}"
             return False
 
     def _open(self) -> bool:
@@ -77,30 +77,30 @@ class Encryption:
         netns.keep(self._fd, self._path)
 
     def carrier(self, local: bytes, port: int, mtu: int) -> NetlinkSocket:
-        """The socket to make VXLAN devices with that are to be encrypted.
+        """Returns the netlink socket for creating encrypted VXLAN devices.
 
         Args:
-            local: this node's address in the underlay, which it has in the namespace too.
-            port: the UDP port that encrypted packets go to on all nodes.
-            mtu: size in bytes of the largest packet that is handed over for encryption.
+            local: This node's underlay address, which it also uses inside the namespace.
+            port: The UDP port for encrypted packets, the same on all nodes.
+            mtu: The size in bytes of the largest packet before encryption.
 
         Raises:
-            Conflict: the node cannot encrypt.
+            Conflict: Encryption is unavailable on this node.
         """
         if not self._family:
-            raise Conflict(f"this node cannot carry an encrypted network: {self._why_not}")
+            raise Conflict(f"this node does not support encrypted networks: {self._why_not}")
         if (local, port, mtu) != (self._local, self._port, self._mtu):
             self._local, self._port, self._mtu = local, port, mtu
             self.repair()
         return self._link
 
     def set_peers(self, peers: Iterable[WireGuardPeer]) -> None:
-        """Replace the nodes that are spoken with."""
+        """Replaces the WireGuard peers."""
         self._peers = frozenset(peers)
         self.repair()
 
     def silent_nodes(self) -> list[str]:
-        """The addresses of nodes that were sent encrypted packets since their key is known, and answered none."""
+        """Returns the addresses of peers that were sent encrypted packets but have never replied."""
         if not self._port:
             return []
         device = wireguard.read_device(self._generic, self._family, _DEVICE)
@@ -108,7 +108,7 @@ class Encryption:
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def repair(self) -> list[tuple[str, str]]:
-        """Make device, address, peers and ways what they should be; returns (kind, what was wrong)."""
+        """Repairs the device and its address, peers and routes. Returns the repairs as (kind, detail)."""
         if not self._family:
             return []
         found: list[tuple[str, str]] = []
@@ -122,7 +122,7 @@ class Encryption:
         device = wireguard.read_device(self._generic, self._family, _DEVICE)
         self.key = device.key
         if not self._port:
-            return found  # nothing is encrypted yet, so no port of the node is opened
+            return found  # no encrypted network exists yet, so the port stays closed
         differing = [*self._repair_settings(link, device), *self._repair_address(link.index)]
         found += [("encryption-device", f"{_DEVICE} had {what}") for what in differing]
         if self._peers is not None:
@@ -150,14 +150,14 @@ class Encryption:
         return link
 
     def _repair_address(self, index: int) -> Iterator[str]:
-        """An address that was this node's may be another one's now, so it must not stay."""
+        """Sets the device's address and removes old ones, which may belong to another node by now."""
         wanted = (index, self._local, family_of(self._local).bits)
         read = (rt.read_address(body) for family in (IPV4, IPV6) for body in self._link.dump(rt.list_addresses(family)))
         present = {each for each in read if each[0] == index}
         if present != {wanted}:
-            # In this order: routes go with the last address.
+            # Add first: deleting the last address would also delete the routes.
             self._link.execute([rt.add_address(*wanted), *(rt.delete_address(*each) for each in present - {wanted})])
-            yield f"{len(present - {wanted})} wrong addresses" if wanted in present else "no address of this node"
+            yield f"{len(present - {wanted})} wrong addresses" if wanted in present else "lost the node's address"
 
     def _repair_peers(
         self, present: Collection[WireGuardPeer], wanted: Collection[WireGuardPeer], index: int
@@ -171,5 +171,5 @@ class Encryption:
         self._link.execute([rt.delete_route(route) for route in there - routes])
         self._link.execute([rt.replace_route(route) for route in routes - there])
         return [("encryption-peer", f"node {format_address(peer.address)} was missing") for peer in missing] + [
-            ("stale-encryption-peer", f"node {format_address(peer.address)} is spoken with no more") for peer in stale
+            ("stale-encryption-peer", f"node {format_address(peer.address)} is no longer a peer") for peer in stale
         ]

@@ -1,10 +1,10 @@
-"""How a network's router reaches other nodes: its VXLAN device, and the kernel's entries for remote tasks and nodes.
+"""Connects a router to other nodes through a VXLAN device.
 
-One route per remote task. Per remote node one neighbour and one forwarding entry, whose MAC follows from the node's
-address, and one route for answers to the clients that come through that node. Nothing is learnt.
+Each remote task has a route. Each remote node has a neighbour entry, a forwarding entry whose MAC is derived from its
+address, and a route for replies to routing mesh clients. Nothing is learned from traffic.
 
-The underlay is IPv4 or IPv6, whatever the network is. In each family of the network a node has a name: an address that
-is the next hop to its tasks, and the client of those whom it sends calls to.
+The underlay's address family is independent of the network's. A node therefore has an alias in each family of the
+network. The alias is the next hop to its tasks and the source address of the connections that it forwards.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket, Request
 from orch_network.protocol import Network
 
-#: The routing table that knows the other nodes, for answers alone: to a task a node's address is the node's own.
+#: The routing table for other nodes. Only replies use it, so a task that connects to a node's address reaches the node
+#: itself.
 MESH_TABLE = 101
 
 
 def node_name(node: bytes, family: Family) -> bytes:
-    """How a node is known inside a network: by its underlay address, or by one that follows from it.
+    """Returns a node's address inside a network: its underlay address, or one derived from it.
 
-    Where that is a digest, in 240.0.0.0/4 (which nobody uses), it happens in one of 50,000 clusters of a hundred nodes
-    that two are alike.
+    An IPv6 address is hashed into the reserved range 240.0.0.0/4. Two aliases collide in about one in 50,000 clusters
+    of 100 nodes.
     """
     if len(node) == family.size_bytes:
         return node
@@ -39,7 +40,7 @@ def node_name(node: bytes, family: Family) -> bytes:
 
 
 class Overlay:
-    """The part of a router that leads to other nodes. ``index`` is the VXLAN device's, 0 while there is none."""
+    """The part of a router that connects to other nodes. ``index`` is the VXLAN device's index, or 0 if absent."""
 
     def __init__(self, network: Network, families: Sequence[Family]) -> None:
         self._families = families
@@ -50,7 +51,7 @@ class Overlay:
         self.move(network)
 
     def move(self, network: Network) -> None:
-        """Be carried as the network says: ``wanted`` is the device, None for a network that ends at this node."""
+        """Sets ``desired`` to the network's VXLAN settings, or to None if the network is local to the node."""
         self.wanted: vxlan.Vxlan | None = None
         if network.vni:
             self.wanted = vxlan.Vxlan(network.vni, parse_address(network.underlay, "underlay"), network.vxlan_port)
@@ -72,7 +73,7 @@ class Overlay:
 
     # ---- changes ---------------------------------------------------------------------------------------------------
     def open_ways(self, difference: Difference, local: Container[bytes]) -> list[Request]:
-        """What makes new remote tasks reachable; an address that is ``local`` still stays with its link."""
+        """Returns the requests that make new remote tasks reachable. Addresses in ``local`` keep their route."""
         if not self.index:
             return []
         requests: list[Request] = []
@@ -84,17 +85,17 @@ class Overlay:
         return requests + [rt.replace_route(self._route(*route)) for route in routes if route[0] not in local]
 
     def leave_ways(self, difference: Difference) -> None:
-        """Note the ways to tasks that have gone. Balancers may lead there for a moment yet: they are closed later."""
+        """Marks the routes to removed tasks for later deletion. Load balancers may still use them briefly."""
         self._left_routes.update(difference.routes_gone)
         self._left_nodes |= difference.nodes_gone
 
     @property
     def left(self) -> Collection[bytes]:
-        """The addresses of remote tasks that have gone, until ``close_left_ways``."""
+        """The addresses of removed remote tasks whose routes have not been deleted yet."""
         return self._left_routes.keys()
 
     def close_left_ways(self) -> list[Request]:
-        """What makes tasks that have gone unreachable, and forgets nodes that are of no more use."""
+        """Returns the requests that delete the entries of removed tasks and unused nodes."""
         routes = [route for route in self._left_routes.items() if route[0] not in self.remotes.routes]
         nodes = self._left_nodes - set(self.remotes.nodes)
         self._left_routes, self._left_nodes = {}, set()
@@ -108,24 +109,24 @@ class Overlay:
         return requests
 
     def reopen_way(self, address: bytes) -> list[Request]:
-        """For an address that is local no longer: it may have passed on to another node before."""
+        """Returns the route request for a formerly local address that has already moved to another node."""
         node = self.remotes.routes.get(address)
         return [rt.replace_route(self._route(address, node))] if node is not None and self.index else []
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def wanted_routes(self, local: Container[bytes]) -> list[rt.Route]:
-        """All routes that lead over the device."""
+        """Returns the routes that the device should have."""
         if not self.index:
             return []
         routes = [route for node in self.remotes.nodes for route in self._answer_routes(node)]
         return routes + [self._route(*route) for route in self.remotes.routes.items() if route[0] not in local]
 
     def wanted_neighbours(self) -> set[rt.Neighbour]:
-        """All neighbours on the device."""
+        """Returns the neighbour entries that the device should have."""
         return {each for node in self.remotes.nodes for each in self._neighbours(node)} if self.index else set()
 
     def repair_forwarding(self, link: NetlinkSocket) -> list[tuple[str, str]]:
-        """Make the device's forwarding entries what they should be; returns (kind, what was wrong)."""
+        """Repairs the device's forwarding entries. Returns the repairs as (kind, detail)."""
         if not self.index:
             return []
         read = (vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding()))
@@ -133,8 +134,8 @@ class Overlay:
         wanted = {self._forwarding(node) for node in self.remotes.nodes}
         link.execute([vxlan.delete_forwarding(entry) for entry in present - wanted])
         link.execute([vxlan.replace_forwarding(entry) for entry in wanted - present])
-        missing = [("overlay-forwarding", f"no forwarding to {format_address(each.node)}") for each in wanted - present]
+        missing = [("overlay-forwarding", f"no FDB entry for {format_address(each.node)}") for each in wanted - present]
         return missing + [
-            ("stale-forwarding", f"forwarding to {format_address(each.node)} leads nowhere")
+            ("stale-forwarding", f"the FDB entry for {format_address(each.node)} was stale")
             for each in present - wanted
         ]

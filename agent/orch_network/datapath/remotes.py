@@ -1,7 +1,7 @@
-"""The tasks of a network that run on other nodes, and those nodes. Pure.
+"""Tracks which node each remote task of a network runs on, without I/O.
 
-Each service tells of its own tasks. For a moment two may tell of one address, when it has passed from an ended task to
-a new one; the one that told last is believed, and what the other takes back takes nothing away.
+Each service reports its own tasks. When an address is reused, two services may briefly claim it. The latest claim wins,
+and withdrawing the older one has no effect.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from orch_network.protocol import Service
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """What a change means for the kernel: routes as address to node, and nodes that came or went."""
+    """The routes (task address to node address) and nodes that an update adds or removes."""
 
     routes_set: dict[bytes, bytes]
     routes_gone: dict[bytes, bytes]
@@ -25,7 +25,7 @@ class Difference:
 
 
 class Remotes:
-    """Which node each remote address is behind."""
+    """A map from remote task addresses to their nodes."""
 
     def __init__(self) -> None:
         self.routes: dict[bytes, bytes] = {}
@@ -35,11 +35,11 @@ class Remotes:
 
     @property
     def nodes(self) -> Collection[bytes]:
-        """The nodes to which there is a way: those of remote tasks, and those that clients come through."""
+        """The nodes that must be reachable: those that run remote tasks or forward routing mesh clients."""
         return self._node_users.keys()
 
     def change(self, changed: Mapping[str, Service | None]) -> Difference:
-        """Take in services by id, None for one that is gone."""
+        """Applies service updates, keyed by ID. None removes a service."""
         nodes_before = set(self._node_users)
         touched: set[bytes] = set()
         for service_id, service in changed.items():
@@ -71,7 +71,7 @@ class Remotes:
         )
 
     def _claim(self, service_id: str, old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> set[bytes]:
-        """Replace a service's claims; returns the addresses concerned."""
+        """Replaces a service's claims and returns the affected addresses."""
         touched = {address for address in old.keys() | new.keys() if old.get(address) != new.get(address)}
         for address in touched:
             claims = self._claims.setdefault(address, {})

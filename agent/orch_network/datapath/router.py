@@ -1,7 +1,6 @@
-"""The router of one network on this node: its namespace, its uplink, the links of its tasks, its balancing maps.
+"""The router of one network on this node: its namespace, uplink, task links and load balancer.
 
-Of a network that spans nodes it has a VXLAN device as well, with a route per remote task and, per remote node, one
-neighbour, one forwarding entry and one route for answers to the clients that come through that node.
+If the network spans nodes, the router also has a VXLAN device (see ``overlay``).
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network, PublishedPort, Service
 
 _FIRST_TASK_INDEX = 1000
-#: How long the kernel may take to remove the links of a namespace that was let go.
+#: How long the kernel may take to remove the links of a released namespace.
 _FADING_S = 10.0
 
 
 class Router:
-    """One network's router. Made by ``open``; every method but that talks only to its own namespace."""
+    """The router of one network. After ``open``, its methods affect only the router's own namespace."""
 
     def __init__(self, network: Network, uplink: Uplink, path: str, link_name: str) -> None:
         self.network = network
@@ -44,13 +43,13 @@ class Router:
         self.overlay = Overlay(network, self.families)
         self._name_node()
         self._fading: dict[int, float] = {}
-        #: Links to namespaces that wait for a task.
+        #: Links to pooled namespaces that have no task yet.
         self._spares: set[int] = set()
         self._up: set[int] = set()
-        #: After a restart: the links of tasks by task id.
+        #: Link indexes found after a restart, by task ID.
         self._found: dict[str, int] = {}
         self._next_index = _FIRST_TASK_INDEX
-        #: Addresses whose connections may still be tracked, though their tasks are no more.
+        #: Addresses of removed tasks that may still have conntrack entries.
         self._gone: set[bytes] = set()
         self._link: NetlinkSocket
         self._nftables: Nftables
@@ -59,7 +58,7 @@ class Router:
 
     # ---- namespace -------------------------------------------------------------------------------------------------
     def side(self, address: bytes) -> Side | None:
-        """The side whose subnet has an address; None if the network does not have it."""
+        """Returns the family state that contains an address, or None if the address is outside the network."""
         return covering(self.sides, address)
 
     @property
@@ -78,7 +77,7 @@ class Router:
             side.node_name = node_name(wanted.local, side.family) if wanted is not None else b""
 
     def open(self, namespaces: netns.Namespaces) -> bool:
-        """Enter into possession of the namespace; makes it if there is none. Returns whether it was made."""
+        """Opens the namespace, creating it if necessary. Returns whether it was created."""
         made = not namespaces.is_namespace(self.path)
         if made:
             self._make(namespaces)
@@ -112,18 +111,18 @@ class Router:
                 "ipv6/conf/all/disable_ipv6": "0",
                 "ipv6/conf/default/disable_ipv6": "0",
                 "ipv6/conf/all/forwarding": "1",
-                # Links have the addresses that they are given, and need no other: all neighbours are written down.
+                # All neighbour entries are static, so links need no automatic addresses.
                 "ipv6/conf/default/addr_gen_mode": "1",
                 "ipv6/conf/default/accept_ra": "0",
             }
         return ipv6 | {
             "ipv4/ip_forward": "1",
-            # Packets are counted by flow, so that one that waits for an answer is not forgotten (`conntrack`).
+            # Per-flow packet counts let `conntrack` spare flows that are waiting for a reply.
             "netfilter/nf_conntrack_acct": "1",
-            # Strict on task links (a task cannot speak with another's address), off on the uplink.
+            # Strict on task links to prevent address spoofing, off on the uplink.
             "ipv4/conf/all/rp_filter": "0",
             "ipv4/conf/default/rp_filter": "1",
-            # The next hop of all tasks is one link-local address: redirects would be wrong.
+            # All tasks share one link-local next hop, so redirects would be wrong.
             "ipv4/conf/all/send_redirects": "0",
             "ipv4/conf/default/send_redirects": "0",
         }
@@ -138,7 +137,7 @@ class Router:
         return changed + raise_timeouts()
 
     def _learn(self) -> None:
-        """Take the owners of slots and the free link numbers from the kernel: a restart moves no flow."""
+        """Reads slot assignments and link indexes from the kernel, so that a restart does not move any flow."""
         links = rt.links_by_name(self._link).values()
         self._found = {link.alias: link.index for link in links if link.name.startswith(limits.TASK_LINK_PREFIX)}
         self._next_index = max(_FIRST_TASK_INDEX, *(link.index + 1 for link in links))
@@ -147,18 +146,18 @@ class Router:
             self._gone |= side.tracked_addresses()
 
     def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
-        """After a restart: want these again, with the slots as the kernel has them. ``repair`` does the rest."""
+        """Restores services and ports after a restart, keeping the kernel's slots. Call ``repair`` afterwards."""
         services = list(services)
         self.overlay.remotes.change({service.id: service for service in services})
         for side in self.sides:
             side.balancing.restore(services, ports)
 
     def block_subnets(self, subnets: frozenset[Subnet]) -> None:
-        """Replace the subnets that are never forwarded to the node."""
+        """Replaces the subnets that are never forwarded to the node."""
         self._routing.block(subnets)
 
     def close(self) -> None:
-        """Let go of fds; the namespace stays as long as it is mounted."""
+        """Closes the file descriptors. The namespace persists while it is mounted."""
         self._link.close()
         self._nftables.close()
         os.close(self.fd)
@@ -166,18 +165,18 @@ class Router:
     # ---- tasks -----------------------------------------------------------------------------------------------------
     @property
     def links_ahead(self) -> bool:
-        """Whether namespaces may be linked before it is known for which task."""
+        """Whether a namespace can be linked before it is assigned to a task."""
         return True
 
     def link_spare(self, there: LinkPlace) -> int:
-        """Link a namespace that waits for a task; returns the number of the link."""
+        """Links a pooled namespace and returns the link's index."""
         index = self._take_index()
         self._link.execute([self._create_link(index, there)])
         self._spares.add(index)
         return index
 
     def activate_link(self, index: int) -> None:
-        """Make a task's link carry packets at once, after its other end has come up."""
+        """Makes a task's link carry packets immediately. The other end must be up."""
         self._link.execute([rt.activate_link(index, link_name(index))])
 
     def _create_link(self, index: int, there: LinkPlace) -> Request:
@@ -186,12 +185,12 @@ class Router:
         return rt.create_veth(near, far, self.network.mtu)
 
     def _take_index(self) -> int:
-        # Counting up: the kernel takes the links of a namespace that was let go down in its own time.
+        # Indexes are never reused, because the kernel removes the links of a released namespace asynchronously.
         self._next_index += 1
         return self._next_index - 1
 
     def attach(self, task_id: str, addresses: tuple[bytes, ...], there: LinkPlace, spare: int = 0) -> None:
-        """Link a task's namespace, or take the link ``spare`` that it has: link, route and neighbour in one batch."""
+        """Adds a task's link, routes and neighbours in one batch. ``spare`` is an existing link to use, if any."""
         link = TaskLink(task_id, addresses, spare or self._take_index())
         entries = [rt.set_link_alias(link.index, link.name, task_id)]
         entries += [rt.replace_route(route) for route in link.routes]
@@ -210,7 +209,7 @@ class Router:
         self.task_of_address.update(dict.fromkeys(addresses, task_id))
 
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
-        """After a restart: take over a task's link; False if the kernel has none."""
+        """Adopts a task's link after a restart. Returns False if the link does not exist."""
         index = self._found.get(task_id)
         if index is None:
             return False
@@ -219,7 +218,7 @@ class Router:
         return True
 
     def detach(self, task_id: str) -> None:
-        """Make the task's address unreachable at once; its link goes with its namespace, in the kernel's own time."""
+        """Makes a task unreachable immediately. The kernel removes the link later, along with the namespace."""
         link = self.tasks.pop(task_id, None)
         if link is None:
             return
@@ -236,20 +235,20 @@ class Router:
         self._link.execute([way for address in link.addresses for way in self.overlay.reopen_way(address)])
 
     def cut_off(self, task_id: str) -> None:
-        """Remove a task's link at once, to make another one to the same namespace."""
+        """Removes a task's link immediately, so that it can be recreated."""
         link = self.tasks.get(task_id)
         self.detach(task_id)
         if link is not None:
             self._link.execute([rt.delete_link(link.name)])
 
     def let_fade(self, index: int) -> None:
-        """A link whose namespace is let go of: the kernel removes it soon."""
+        """Records that a link's namespace was released and the kernel will remove the link soon."""
         self._spares.discard(index)
         self._fading[index] = time.monotonic() + _FADING_S
 
     # ---- other nodes -----------------------------------------------------------------------------------------------
     def update(self, network: Network) -> None:
-        """Takes over new overlay settings and added subnets; ``lacks_overlay`` and ``repair`` do the rest."""
+        """Records new overlay settings and added subnets. The next repair applies them to the kernel."""
         self.network = network
         for side in self.sides:
             side.update(network)
@@ -261,7 +260,7 @@ class Router:
             self.leave_overlay()
 
     def lacks_overlay(self) -> bool:
-        """Whether the VXLAN device is missing, or one of other settings."""
+        """Returns whether the VXLAN device is missing or has the wrong settings."""
         if self.overlay.wanted is None:
             return False
         bodies = {rt.read_link(body).name: body for body in self._link.dump(rt.list_links())}
@@ -269,76 +268,76 @@ class Router:
         return body is None or vxlan.read(body) != self.overlay.wanted
 
     def leave_overlay(self) -> None:
-        """Remove the VXLAN device now: its identifier is taken in the whole node as long as it is there."""
+        """Removes the VXLAN device immediately, because it reserves its VNI on the whole node."""
         self.overlay.index = 0
         self._link.execute([rt.delete_link(limits.OVERLAY_LINK)])
 
     def leave_node(self) -> None:
-        """The network is given up: remove what stands in the node's own namespace for it, the uplink apart."""
+        """Releases the network's resources in the host namespace, except for the uplink."""
         self.leave_overlay()
 
     def wire_gateway(self, side: Side) -> bytes | None:  # noqa: ARG002 -- for networks on a wire
-        """Where tasks stand on a wire of the node: the gateway there, b"" for none; None where this router is it."""
+        """Returns the LAN gateway of a direct network (b"" for none), or None if this router is the gateway."""
         return None
 
     # ---- balancing -------------------------------------------------------------------------------------------------
     @property
     def subnets(self) -> str:
-        """Its subnets, for people."""
+        """The subnets, formatted for error messages."""
         return " or ".join(filter(None, (self.network.subnet, *self.network.extra_subnets, self.network.subnet6)))
 
     @property
     def services(self) -> dict[str, Service]:
-        """The services of this network by id."""
+        """The network's services by ID."""
         return self.sides[0].balancing.services
 
     @property
     def ports(self) -> dict[tuple[str, int], PublishedPort]:
-        """The ports that lead into this network, by (protocol, published)."""
+        """The network's published ports by (protocol, published)."""
         return self.sides[0].balancing.ports
 
     def holder_of(self, vip: str) -> str | None:
-        """The service that has a virtual address; None if it is free."""
+        """Returns the ID of the service that owns a VIP, or None if the VIP is free."""
         return next(filter(None, (side.balancing.holder_of(vip) for side in self.sides)), None)
 
     def put_service(self, service: Service) -> None:
-        """Add or replace one service."""
+        """Adds or replaces a service."""
         self.put_services([service], [])
 
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> None:
-        """Replace services and remove others in one atomic batch."""
+        """Updates some services and removes others in one atomic batch."""
         changed, removed = list(changed), list(removed)
         services: dict[str, Service | None] = dict.fromkeys(removed)
         services.update((service.id, service) for service in changed)
         difference = self.overlay.remotes.change(services)
         if any((difference.routes_set, difference.routes_gone, difference.nodes_new, difference.nodes_gone)):
             self._routing.distrust()
-        # A way there before traffic, and no traffic before the way is gone (`forget_stale_flows`).
+        # Add routes before sending traffic. `flush_stale_flows` deletes old routes once traffic has stopped.
         self._link.execute(self.overlay.open_ways(difference, self.task_of_address))
         for side in self.sides:
             side.change(side.balancing.put_services(changed, removed))
         self.overlay.leave_ways(difference)
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> None:
-        """Replace the ports that lead into this network, by (protocol, published)."""
+        """Replaces the network's published ports, keyed by (protocol, published)."""
         for side in self.sides:
             side.change(side.balancing.set_ports(ports))
 
     def put_port(self, port: PublishedPort) -> None:
-        """Add or replace one port."""
+        """Adds or replaces a port."""
         for side in self.sides:
             side.change(side.balancing.put_port(port))
 
     def remove_port(self, key: tuple[str, int]) -> None:
-        """Remove one port; one that is gone is fine."""
+        """Removes a port if it exists."""
         for side in self.sides:
             side.change(side.balancing.remove_port(key))
 
     def forget_stale_flows(self, *, spare_unanswered: bool) -> list[tuple[Side, conntrack.Forgotten]]:
-        """Drop tracked flows of removed backends and of tasks that are no more, then the ways there.
+        """Deletes the conntrack entries of removed backends and tasks, and then their routes.
 
-        A moment after the change: by then published ports lead elsewhere too, and a client that has had no answer yet
-        is not told that there is no way, but repeats itself and is balanced anew.
+        This runs shortly after the change, when published ports have been updated too. A client that is still
+        connecting then retransmits and reaches another backend instead of getting "no route to host".
         """
         gone = self._gone.union(self.overlay.left).difference(self.task_of_address, self.overlay.remotes.routes)
         self._gone.clear()
@@ -348,12 +347,12 @@ class Router:
         return forgotten
 
     def overfull(self) -> list[str]:
-        """The virtual addresses with more backends than slots."""
+        """Returns the VIPs that have more backends than slots."""
         return [vip for side in self.sides for vip in side.balancing.overfull()]
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def repair(self, namespaces: netns.Namespaces) -> list[tuple[str, str]]:
-        """Make the namespace what it should be, tasks' links apart; returns (kind, what was wrong)."""
+        """Repairs the namespace, except for missing task links. Returns the repairs as (kind, detail)."""
         self._gone.update(self.overlay.left)
         self._link.execute(self.overlay.close_left_ways())
         found: list[tuple[str, str]] = []
@@ -380,7 +379,7 @@ class Router:
         return found
 
     def has_link(self, task_id: str) -> bool:
-        """Whether the kernel had the task's link, up, when ``repair`` last looked (a look per task would cost much)."""
+        """Returns whether the task's link was up at the last ``repair``. A query per task would be too slow."""
         return task_id in self.tasks and self.tasks[task_id].index in self._up
 
     def _repair_stale_links(self, links: dict[str, rt.Link]) -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""What a router's namespace holds beside links and rulesets: its own addresses, routes, routing rules, neighbours."""
+"""Reconciles a router's addresses, routes, routing rules and neighbours."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from orch_network.datapath.task_link import TaskLink
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NetlinkSocket
 
-#: The routing rule for answers to outside clients, and its table, which knows the uplink alone.
+#: The routing rule and table that send replies to external clients through the uplink.
 _ANSWER_RULE, _ANSWER_TABLE = 100, 100
-#: The routing rule for answers to clients that came through another node.
+#: The routing rule for replies to clients that connected through another node.
 _MESH_RULE = 101
-#: Repairs as (kind, what was wrong).
+#: Repairs as (kind, detail).
 Found = list[tuple[str, str]]
 
 
 class Routing:
-    """Compares these with what is wanted, and repairs them.
+    """The routing state of a router's namespace.
 
     Args:
-        link: a socket of the namespace.
-        sides: the network's families.
-        uplink: the way to the node.
-        overlay: the way to other nodes.
-        tasks: the links of attached tasks by task id, as they change.
+        link: A netlink socket in the namespace.
+        sides: The state of each address family.
+        uplink: The link to the node.
+        overlay: The connection to other nodes.
+        tasks: A live view of the attached tasks' links, by task ID.
     """
 
     def __init__(
@@ -47,15 +47,15 @@ class Routing:
         self._overlay = overlay
         self._tasks = tasks
         self._blocked: frozenset[Subnet] = frozenset()
-        #: What the routes of a family looked like when they were those wanted; none after other ones were wanted.
+        #: For each family, the hash of the last route dump that matched the desired state.
         self._seen: dict[Family, int] = {}
 
     def distrust(self) -> None:
-        """Other routes may be wanted now than at the last look."""
+        """Forces a full route comparison at the next repair. Call it when the desired routes change."""
         self._seen.clear()
 
     def block(self, subnets: frozenset[Subnet]) -> None:
-        """Replace the unreachable subnets. Routes to tasks are more specific, so subnets may overlap."""
+        """Replaces the unreachable subnets. Routes to tasks are more specific, so subnets may overlap."""
         if subnets == self._blocked:
             return
         before, self._blocked = self._blocked, subnets
@@ -66,7 +66,7 @@ class Routing:
             self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
 
     def repair(self, links: Mapping[str, rt.Link]) -> Found:
-        """One pass; ``links`` are those of the namespace by name."""
+        """Runs one repair pass. ``links`` holds the namespace's links by name."""
         found: Found = []
         for side in self._sides:
             found += self._repair_addresses(side, links)
@@ -93,7 +93,7 @@ class Routing:
 
     def _repair_routes(self, side: Side, links: Mapping[str, rt.Link]) -> Found:
         bodies = self._link.dump(rt.list_routes(side.family))
-        # Of ten thousand routes the comparison takes a tenth of a second: only when they are others than before.
+        # Comparing 10,000 routes takes 0.1 s, so skip it if the dump has not changed.
         digest = hash(b"".join(bodies))
         if self._seen.get(side.family) == digest:
             return []
@@ -108,7 +108,7 @@ class Routing:
         self._link.execute([rt.delete_route(route) for route in stale])
         self._link.execute([rt.replace_route(route) for route in missing])
         return [("router-route", f"route {route.describe()} was missing or differed") for route in missing] + [
-            ("stale-route", f"route {route.describe()} leads nowhere") for route in stale
+            ("stale-route", f"route {route.describe()} was stale") for route in stale
         ]
 
     def _wanted_routes(self, side: Side, links: Mapping[str, rt.Link]) -> list[rt.Route]:
@@ -158,7 +158,7 @@ class Routing:
         return [
             ("router-neighbour", f"neighbour {format_address(neighbour.address)} was missing or differed")
             for neighbour in missing
-        ] + [("stale-neighbour", f"neighbour {format_address(neighbour.address)} leads nowhere") for neighbour in stale]
+        ] + [("stale-neighbour", f"neighbour {format_address(neighbour.address)} was stale") for neighbour in stale]
 
 
 def _unreachable_routes(subnets: frozenset[Subnet], family: Family) -> list[rt.Route]:

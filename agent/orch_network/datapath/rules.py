@@ -1,12 +1,12 @@
-"""The constant rules of the three kinds of namespace. All that varies stands in sets and maps.
+"""The static nftables rules of node, router and task namespaces. Everything that changes is in sets and maps.
 
-Node and router have one table per address family, with the same rules; none for a family that no network there has.
+The node and each router have one table per address family in use, with the same rules::
 
-node    published, published_at   -> the router of the port's network
-router  backends   (VIP . slot)                -> address of a task
-published  (protocol . port . slot)    -> address . port of a task
-hairpin    (address . address)         tasks that may be their own backend
-task    127.0.0.11:53                          -> the resolver's sockets
+    node    published, published_at              -> the router of the port's network
+    router  backends   (VIP . slot)              -> task address
+            published  (protocol . port . slot)  -> task address . port
+            hairpin    (address . address)       tasks that may be their own backend
+    task    127.0.0.11:53                        -> the DNS server's sockets
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from orch_network.kernel.nftables import (
 R = x.REG
 R0, R1, R2 = R[:3]
 
-#: The packet mark, inside routers only, of answers to outside clients; a routing rule sends them to the uplink.
+#: Marks replies to external clients inside a router. A routing rule sends them to the uplink.
 ANSWER_MARK = 1
 
-#: The packet mark, inside routers only, of what answers a flow into the subnet: its client may be another node.
+#: Marks replies to flows that target the subnet, whose client may be another node. Used only inside routers.
 MESH_ANSWER_MARK = 2
 
 _RESOLVER, _DNS_PORT = parse_address(limits.DNS_ADDRESS, "resolver"), (53).to_bytes(2, "big")
 _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
 
-#: Maps of the node: to the router of the port's network, by port, and by address and port.
+#: The node's maps from a port, or an address and port, to the router of the port's network.
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
-#: Maps and set of a router, see above.
+#: The names of a router's two maps and its hairpin set.
 ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_HAIRPIN = "backends", "published", "hairpin"
 
 
@@ -82,7 +82,7 @@ def _router_sets(family: Family) -> tuple[ElementSet, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Ruleset:
-    """The wanted shape of table ``orch`` in one namespace: chains with their rules (None: not ours to fill), sets."""
+    """The desired chains, rules and sets of table ``orch``. A chain whose rules are None belongs to the operator."""
 
     chains: tuple[tuple[Chain, tuple[NftRule, ...] | None], ...]
     sets: tuple[ElementSet, ...] = ()
@@ -102,7 +102,7 @@ def _filter(name: str, hook: int) -> Chain:
 
 
 def node_ruleset(family: Family) -> Ruleset:
-    """The node's table: published ports in, masquerade out, nothing between networks, the operator's chain first."""
+    """Returns the node's table: published ports, masquerading, network isolation and the operator's chain."""
     after = R[family.words :]
     from_routers = (x.input_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode()))
     to_routers = (x.output_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode()))
@@ -129,8 +129,8 @@ def node_ruleset(family: Family) -> Ruleset:
             x.destination_nat(family, R0),
         ),
     )
-    # route_localnet on uplinks must not open the node's own loopback services to tasks. (The kernel takes packets to
-    # ::1 from no link.)
+    # route_localnet on uplinks must not expose the node's loopback services to tasks. IPv6 needs no rule, because the
+    # kernel never accepts packets for ::1 from a link.
     keep_loopback_closed = _rule(
         *from_routers,
         x.destination_address(family, R0),
@@ -148,16 +148,16 @@ def node_ruleset(family: Family) -> Ruleset:
                 _filter("forward", HOOK_FORWARD),
                 (
                     _rule(x.jump(limits.USER_CHAIN)),
-                    # Into a network only by a published port: networks do not see each other, nor outsiders them.
+                    # Published ports are the only way into a network, from outside or from another network.
                     _rule(*to_routers, x.is_new_connection(R0), x.is_untranslated(R0), x.drop()),
                 ),
             ),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
-                    # The node's own 127.0.0.1:port, which no router could answer.
+                    # Connections from the node to 127.0.0.1:PORT. A router cannot reply to a loopback address.
                     _rule(*to_routers, x.source_address(family, R0), x.in_subnet(R0, *loopback_pool), x.masquerade()),
-                    # A task that calls a published port by the node's address: its router would see its own address.
+                    # Connections from a task to a published port. Its router would see its own address as the source.
                     _rule(*to_routers, *from_uplink_pool, x.masquerade()),
                     _rule(*not_to_routers, *from_uplink_pool, x.masquerade()),
                 ),
@@ -177,14 +177,17 @@ def router_ruleset(
     cloud_metadata: bool = False,
     vxlan_port: int = limits.VXLAN_PORT,
 ) -> Ruleset:
-    """A router's table: balancing, hairpin, egress; with ``underlay``, this node's address there, the mesh."""
+    """Returns a router's table: load balancing, hairpin NAT and egress filtering.
+
+    If ``underlay`` (this node's alias) is given, the table includes the routing mesh rules.
+    """
     family = family_of(gateway)
     after = R[family.words :]
     from_uplink = (x.input_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
     to_uplink = (x.output_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
-    # A node's own address names it to the router of the task, which cannot tell clients of two nodes apart otherwise.
+    # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
     mesh_answers: tuple[NftRule, ...] = ()
     mesh_sources: tuple[NftRule, ...] = ()
     if underlay:
@@ -208,7 +211,7 @@ def router_ruleset(
                 x.source_nat(family, R2),
             ),
         )
-    # Of IPv4 the kernel checks this itself (rp_filter).
+    # For IPv4, the kernel's rp_filter prevents spoofing.
     honest_sources: tuple[NftRule, ...] = ()
     if family is IPV6:
         from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
@@ -233,7 +236,7 @@ def router_ruleset(
                 Chain("answers", "filter", HOOK_PREROUTING, PRIORITY_MANGLE),
                 (
                     *honest_sources,
-                    # An outside client's address may lie in the subnet: what answers it must leave by the uplink.
+                    # An external client's address may be inside the subnet, but replies must still use the uplink.
                     _rule(
                         x.original_destination(family, R0),
                         x.equals(R0, uplink_address),
@@ -269,7 +272,7 @@ def router_ruleset(
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
-                    # A task balanced to itself would see its own address as the client and drop it as martian.
+                    # A task that connects to itself through a VIP would drop the packet as martian.
                     _rule(
                         x.source_address(family, R0),
                         x.destination_address(family, after[0]),
@@ -278,7 +281,7 @@ def router_ruleset(
                         x.source_nat(family, R2),
                     ),
                     *mesh_sources,
-                    # Subnets of networks may overlap, so no task address leaves its router.
+                    # Networks may have overlapping subnets, so task addresses must not leave the router.
                     *(_rule(*to_uplink, x.source_address(family, R0), each, *hide_source) for each in in_subnets),
                 ),
             ),
@@ -288,12 +291,12 @@ def router_ruleset(
 
 
 def task_ruleset(udp_port: int, tcp_port: int, *, translate: bool | None = None) -> Ruleset:
-    """A task's table: what it sends to 127.0.0.11:53 reaches the resolver's sockets, and answers come from there.
+    """Returns a task's table, which redirects 127.0.0.11:53 to the DNS server's sockets.
 
-    Ports are rewritten packet by packet. With NAT the kernel would track all connections of the task for the sake of
-    these, which costs a fifth of its throughput. Where the task's own rules have it track, it sees port 53 both ways.
+    Ports are rewritten statelessly. NAT would make the kernel track all of the task's connections, which costs 20% of
+    its throughput. If the task enables conntrack itself, it sees port 53 in both directions.
 
-    With ``translate`` it is NAT all the same; by default where nobody may rewrite packets, which is in user namespaces.
+    ``translate`` selects NAT instead. That is the default in user namespaces, where packets cannot be rewritten.
     """
     sockets = [(x.PROTOCOL_UDP, udp_port.to_bytes(2, "big")), (x.PROTOCOL_TCP, tcp_port.to_bytes(2, "big"))]
     if in_user_namespace() if translate is None else translate:
@@ -320,7 +323,7 @@ def task_ruleset(udp_port: int, tcp_port: int, *, translate: bool | None = None)
 
 
 def _resolver_by(protocol: int) -> tuple[bytes, ...]:
-    """Go on only if the address in the first register is the resolver's, and for packets of a protocol."""
+    """Matches packets of a protocol if the first register holds the DNS server's address."""
     return x.equals(R0, _RESOLVER), x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))
 
 
@@ -338,12 +341,12 @@ PROTOCOL_NUMBERS = {"tcp": x.PROTOCOL_TCP, "udp": x.PROTOCOL_UDP, "sctp": x.PROT
 
 
 def port_words(protocol: str, port: int) -> bytes:
-    """``inet_proto . inet_service`` as key words."""
+    """Encodes an ``inet_proto . inet_service`` key."""
     return bytes((PROTOCOL_NUMBERS[protocol], 0, 0, 0)) + port_word(port)
 
 
 def port_word(port: int) -> bytes:
-    """A port as one word."""
+    """Encodes a port as a 32-bit word."""
     return port.to_bytes(2, "big") + b"\0\0"
 
 
@@ -351,10 +354,10 @@ _SLOT_WORDS = [slot.to_bytes(4, sys.byteorder) for slot in range(limits.SLOTS)]
 
 
 def slot_word(slot: int) -> bytes:
-    """A slot number as one word, as ``numgen`` leaves it in a register (host order)."""
+    """Encodes a slot number as a 32-bit word in host byte order, as ``numgen`` does."""
     return _SLOT_WORDS[slot]
 
 
 def read_slot_word(word: bytes) -> int:
-    """The inverse of ``slot_word``."""
+    """Decodes the result of ``slot_word``."""
     return int.from_bytes(word, sys.byteorder)

@@ -1,4 +1,4 @@
-"""Which backend each slot of a virtual address leads to: balanced, and moving as little as possible."""
+"""Distributes load balancer slots evenly among backends, moving as few slots as possible."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ B = TypeVar("B", bound=str | bytes)
 
 
 def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLOTS) -> tuple[B | None, ...]:
-    """New owners of all slots.
+    """Returns the new owner of each slot.
 
-    Every backend gets ``slots // n`` slots or one more; a slot changes hands only where that rule demands it. With more
-    backends than slots, the first ``slots`` in the order given serve. Without backends all slots are None.
+    Each of n backends gets ``slots // n`` slots or one more. A slot changes owner only if that rule requires it. If
+    there are more backends than slots, the first ones are used. Without backends, all owners are None.
 
     Args:
-        previous: the owners until now; None, missing or unknown owners are free slots.
-        backends: distinct backends that shall serve.
-        slots: how many slots there are.
+        previous: The current owners. A slot is free if its owner is None, missing or unknown.
+        backends: The distinct backends.
+        slots: The number of slots.
     """
     serving = list(dict.fromkeys(backends))[:slots]
     if not serving:
@@ -31,7 +31,7 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
         if owner is not None and owner in held:
             held[owner].append(slot)
             owners[slot] = owner
-    # Those that hold most keep the extra slots: a stable sort, so equal holders go by the order given.
+    # The backends with the most slots keep the extra ones. The sort is stable, so input order breaks ties.
     by_holding = sorted(serving, key=lambda backend: -len(held[backend]))
     quota = {backend: share + (rank < extra) for rank, backend in enumerate(by_holding)}
     for backend in serving:
@@ -45,6 +45,6 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
 
 
 def hand_over(previous: Sequence[B | None], gone: Sequence[B], new: Sequence[B]) -> tuple[B | None, ...]:
-    """New owners of all slots when as many backends come as go: each takes one's slots, and the balance stays."""
+    """Gives the slots of each removed backend to one new backend, which preserves the balance."""
     heirs = dict(zip(gone, new, strict=True))
     return tuple([heirs.get(owner, owner) for owner in previous])  # type: ignore[arg-type]  # None is no key

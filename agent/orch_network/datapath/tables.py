@@ -1,4 +1,4 @@
-"""Making table ``orch`` of a namespace what it should be: rules by their tags, elements by comparison."""
+"""Installs and repairs the nftables table ``orch``. Rules are compared by tag, set elements by value."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from orch_network.kernel.nftables import Nftables, NftBatch
 from orch_network.limits import TABLE
 
 _TRIES: Final = 5
-#: Elements in one batch: it has to fit into the socket's buffer, and a thousand services have 120,000.
+#: Elements per batch. A batch must fit into the socket buffer, and 1,000 services have 120,000 elements.
 _REPAIRED_AT_ONCE: Final = 4096
 
 
 def install(nftables: Nftables, ruleset: Ruleset) -> None:
-    """Make the table in a namespace that has none, in one batch."""
+    """Creates the table in one batch. It must not exist yet."""
     batch = nftables.batch(f"install table {TABLE}")
     batch.add_table(TABLE)
     for number, element_set in enumerate(ruleset.sets, 1):
@@ -31,7 +31,7 @@ def install(nftables: Nftables, ruleset: Ruleset) -> None:
 
 
 def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
-    """Restore chains, rules and sets that differ, in one batch; returns what was wrong. Chains of others stay."""
+    """Restores chains, rules and sets in one batch and describes the repairs. Foreign chains are left alone."""
     if TABLE not in nftables.tables():
         install(nftables, ruleset)
         return [f"table {TABLE} was missing"]
@@ -65,7 +65,7 @@ def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
 
 
 def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:
-    """Add to ``batch`` what turns ``before`` into ``after``; returns how many elements differ."""
+    """Adds the changes from ``before`` to ``after`` to a batch. Returns the number of changed elements."""
     if before == after:
         return 0
     gone = [key for key, data in before.items() if after.get(key) != data]
@@ -78,13 +78,13 @@ def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes
 
 
 def repair_elements(nftables: Nftables, wanted: Mapping[str, Mapping[bytes, bytes]]) -> list[str]:
-    """Make the elements of the named sets what they should be; returns what was wrong."""
+    """Repairs the elements of the named sets and describes the repairs."""
     different = {set_name: _repair_set(nftables, set_name, elements) for set_name, elements in wanted.items()}
     return [f"{count} elements of {set_name} differed" for set_name, count in different.items() if count]
 
 
 def _repair_set(nftables: Nftables, set_name: str, wanted: Mapping[bytes, bytes]) -> int:
-    """Repair one set; returns how many of its elements differed."""
+    """Repairs a set and returns the number of elements that differed."""
     repaired = 0
     for tries_left in reversed(range(_TRIES)):
         present = nftables.elements(TABLE, set_name)
@@ -99,7 +99,7 @@ def _repair_set(nftables: Nftables, set_name: str, wanted: Mapping[bytes, bytes]
                 nftables.commit(batch)
                 repaired += len(keys)
         except KernelError as failure:
-            # While the kernel makes room in a set that has grown, it lists it with gaps: what seems lost is there.
+            # A dump can miss elements while the kernel is resizing the set.
             if failure.number != errno.EEXIST or not tries_left:
                 raise
         else:

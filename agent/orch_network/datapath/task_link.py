@@ -1,4 +1,4 @@
-"""A task's place in a network: the link between its namespace and the network's router."""
+"""The veth link between a task's namespace and a router."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from orch_network.kernel import rtnetlink as rt
 
 @dataclass(frozen=True, slots=True)
 class LinkPlace:
-    """Where a task's end of a link is: its name and number in a namespace."""
+    """The name, index and namespace of the task's end of a link."""
 
     name: str
     index: int
@@ -19,7 +19,7 @@ class LinkPlace:
 
 @dataclass(slots=True)
 class TaskLink:
-    """A task's place in this network."""
+    """A task's link as seen from the router."""
 
     task_id: str
     addresses: tuple[bytes, ...]
@@ -27,25 +27,25 @@ class TaskLink:
 
     @property
     def name(self) -> str:
-        """The router's end; its alias is the task's id."""
+        """The name of the router's end. Its interface alias is the task ID."""
         return link_name(self.index)
 
     @property
     def routes(self) -> list[rt.Route]:
-        """The routes to it."""
+        """The router's routes to the task."""
         return [rt.Route(address, 8 * len(address), self.index) for address in self.addresses]
 
     @property
     def neighbours(self) -> list[rt.Neighbour]:
-        """Its neighbour entries."""
+        """The router's neighbour entries for the task."""
         return [rt.Neighbour(self.index, address, link_mac(self.index)) for address in self.addresses]
 
 
 def link_mac(index: int) -> bytes:
-    """The MAC of the task's end: fixed by the link, so that nobody has to learn it, and it can be made in advance."""
+    """Returns the MAC of the task's end. It depends only on the index, so links can be created in advance."""
     return b"\x02\x6f" + index.to_bytes(4, "big")
 
 
 def link_name(index: int) -> str:
-    """The name of the router's end of a task's link."""
+    """Returns the name of the router's end of a task's link."""
     return f"{limits.TASK_LINK_PREFIX}{index}"

@@ -1,4 +1,4 @@
-"""A task's network namespace: made in advance, configured at attach, its resolver sockets."""
+"""Creates, pools and configures the network namespaces of tasks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
 
 FIRST_LINK: Final = "eth0"
-#: Link numbers inside a task: chosen by us, clear of the tunnel links that some kernels make in every namespace.
+#: The first link index inside a task. It avoids the tunnel links that some kernels create in every namespace.
 _FIRST_INDEX = 100
 _LOOPBACK_INDEX = 1
 _IPV6_SETTINGS = (("addr_gen_mode", "1"), ("accept_ra", "0"), ("disable_ipv6", "0"))
@@ -39,17 +39,17 @@ class ResolverSockets:
     tcp: socket.socket
 
     def close(self) -> None:
-        """Close both, and with them their hold on the namespace."""
+        """Closes both sockets, releasing their references to the namespace."""
         self.udp.close()
         self.tcp.close()
 
     def ports(self) -> tuple[int, int]:
-        """(UDP port, TCP port)."""
+        """Returns the UDP port and the TCP port."""
         return self.udp.getsockname()[1], self.tcp.getsockname()[1]
 
 
 def open_resolver_sockets() -> ResolverSockets:
-    """Bind both sockets in the current namespace, whose loopback is up."""
+    """Binds the DNS sockets in the current namespace. The loopback interface must be up."""
     with contextlib.ExitStack() as undo:
         udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         undo.callback(udp.close)
@@ -65,24 +65,24 @@ def open_resolver_sockets() -> ResolverSockets:
 
 @dataclass(slots=True)
 class FreshNamespace:
-    """A namespace with loopback, resolver sockets and redirect. It has no links yet, or the first one of a network."""
+    """An unassigned namespace with loopback, DNS sockets and the DNS redirect. Its first link may already exist."""
 
     fd: int
     link: NetlinkSocket
     sockets: ResolverSockets
     router: Router | None = None
-    #: The number of the link in that router.
+    #: The index of the link in ``router``.
     spare: int = 0
 
     def close(self) -> None:
-        """Release the namespace and the sockets."""
+        """Releases the namespace and its sockets."""
         if self.router is not None:
             self.router.let_fade(self.spare)
         self.release()
         self.sockets.close()
 
     def link_ahead(self, router: Router, namespaces: netns.Namespaces) -> None:
-        """Make the first link of a task that will be in the router's network."""
+        """Creates the first link for a future task on the router's network."""
         self.spare = router.link_spare(LinkPlace(FIRST_LINK, _FIRST_INDEX, self.fd))
         self.router = router
         if router.has_ipv6:
@@ -93,21 +93,21 @@ class FreshNamespace:
         router.activate_link(self.spare)
 
     def release(self) -> None:
-        """Release what only the attach needed."""
+        """Closes the descriptors that are only needed while attaching."""
         self.link.close()
         os.close(self.fd)
 
 
 def make_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
-    """A new namespace, ready for its links."""
+    """Creates a namespace that is ready for its links."""
     with contextlib.ExitStack() as undo, namespaces.inside_new() as fd:
         link = NetlinkSocket(NETLINK_ROUTE)
         undo.callback(link.close)
         link.execute([rt.set_link_up(_LOOPBACK_INDEX, "lo")])
         if netns.read_sysctl("ipv6/conf/default/disable_ipv6") == "0":
-            # Links of tasks are IPv4 only; ::1 on the loopback stays.
+            # Links start without IPv6. The loopback interface keeps ::1.
             netns.write_sysctl("ipv6/conf/default/disable_ipv6", "1")
-        # Tasks may ping without the right to send any packet they like; not where a node without root has few groups.
+        # Let tasks ping without CAP_NET_RAW. This fails on a rootless node that has too few groups mapped.
         with contextlib.suppress(KernelError):
             netns.write_sysctl("ipv4/ping_group_range", "0 65535")
         sockets = open_resolver_sockets()
@@ -122,19 +122,20 @@ def make_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
 
 
 class NamespacePool:
-    """Namespaces made in idle moments. They hang on nothing but our fds, so they vanish with this process.
+    """Namespaces created ahead of time while the process is idle.
 
-    For the networks that tasks came to last some are linked in advance: a pair of links takes a third of an attach.
+    Only file descriptors refer to them, so they disappear with the process. Some are linked to the most recently used
+    networks in advance, because creating a veth pair takes a third of the time of an attach.
     """
 
     def __init__(self, namespaces: netns.Namespaces) -> None:
         self._namespaces = namespaces
         self._plain: deque[FreshNamespace] = deque()
-        #: By network id, the one that was wanted last at the end.
+        #: By network ID, with the most recently used network last.
         self._linked: dict[str, tuple[Router, deque[FreshNamespace]]] = {}
 
     def expect(self, router: Router) -> None:
-        """Tasks of this network are likely to come."""
+        """Marks a network as recently used, so that the pool links namespaces to it."""
         if not router.links_ahead:
             return
         network_id = router.network.id
@@ -143,19 +144,19 @@ class NamespacePool:
             self.forget(next(iter(self._linked)))
 
     def forget(self, network_id: str) -> None:
-        """The network goes, or others are likelier."""
+        """Discards the namespaces that are linked to a network."""
         _, linked = self._linked.pop(network_id, (None, deque[FreshNamespace]()))
         _close_all(linked)
 
     def take(self, network_id: str = "") -> FreshNamespace:
-        """One that is linked to the network if there is one, else a plain one, else a new one."""
+        """Returns a namespace, preferably one that is linked to the network. Creates one if the pool is empty."""
         _, linked = self._linked.get(network_id, (None, None))
         if linked:
             return linked.popleft()
         return self._plain.popleft() if self._plain else make_namespace(self._namespaces)
 
     def refill_one(self) -> bool:
-        """Add one if some are missing; returns whether more are."""
+        """Adds one namespace. Returns False if the pool was already full."""
         if len(self._plain) < limits.POOL_SIZE:
             self._plain.append(make_namespace(self._namespaces))
             return True
@@ -172,7 +173,7 @@ class NamespacePool:
         return False
 
     def close(self) -> None:
-        """Give all back."""
+        """Releases all namespaces."""
         for network_id in list(self._linked):
             self.forget(network_id)
         _close_all(self._plain)
@@ -185,66 +186,66 @@ def _close_all(ready: deque[FreshNamespace]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class TaskAddress:
-    """An address of a task, the subnet that it is in, and whether the family's default route is here.
+    """An address on a task's interface. ``is_default`` is set if the interface has the family's default route.
 
-    With ``wire_gateway`` the interface stands on a wire, among its neighbours: that is the way out, b"" for none.
+    ``lan_gateway`` is None on a routed network. On a direct network it is the LAN's gateway, or b"" if there is none.
     """
 
     address: bytes
     subnet: Subnet
     is_default: bool
     wire_gateway: bytes | None = None
-    #: Further subnets of the same network.
+    #: Additional subnets of the same network.
     extra_subnets: tuple[Subnet, ...] = ()
 
     @property
     def family(self) -> Family:
-        """That of the address."""
+        """The address family."""
         return family_of(self.address)
 
     @property
     def gateway(self) -> bytes:
-        """The next hop; that to a router exists only as a permanent neighbour entry. Empty if there is none."""
+        """The next hop, or b"" if there is none. On a routed network it exists only as a static neighbour entry."""
         if self.wire_gateway is not None:
             return self.wire_gateway
         return _gateway(self.family)
 
     @property
     def prefix_length(self) -> int:
-        """That of the address on its link: all others are reached by the router, or directly on a wire."""
+        """The prefix length on the link: a single address on a routed network, the subnet on a direct network."""
         return self.family.bits if self.wire_gateway is None else self.subnet.prefix_length
 
 
 @dataclass(frozen=True, slots=True)
 class InterfacePlan:
-    """One interface of a task, with a place in each family of its network."""
+    """A task's interface, with one address for each family of its network."""
 
     position: int
     places: tuple[TaskAddress, ...]
 
     @property
     def name(self) -> str:
-        """The usual names, beginning with eth0."""
+        """The interface name: eth0, eth1 and so on."""
         return f"eth{self.position}"
 
     @property
     def index(self) -> int:
-        """The number of the link inside the task."""
+        """The link index inside the task."""
         return _FIRST_INDEX + self.position
 
     @property
     def addresses(self) -> tuple[bytes, ...]:
-        """Its addresses; the first one gives it its MAC."""
+        """The packed addresses. On a macvlan network, the first one determines the MAC."""
         return tuple(place.address for place in self.places)
 
     @property
     def next_hops(self) -> list[rt.Neighbour]:
-        """The neighbour entries that it needs."""
+        """The neighbour entries that the interface needs."""
         return [_next_hop(self.index, place.family) for place in self.places if place.wire_gateway is None]
 
 
 def _gateway(family: Family) -> bytes:
-    """What stands for the router in every task's namespace."""
+    """Returns the router's address as seen from any task."""
     return limits.GATEWAY_ADDRESS if family is IPV4 else limits.GATEWAY_ADDRESS6
 
 
@@ -253,9 +254,9 @@ def _next_hop(index: int, family: Family) -> rt.Neighbour:
 
 
 def enable_ipv6(plan: Sequence[InterfacePlan]) -> None:
-    """In a task's namespace: let IPv6 onto the links that have it. No address but the given ones, no advertisements.
+    """Enables IPv6, without autoconfiguration, on the current namespace's links that need it.
 
-    On a wire there is a link-local address as well: neighbours there are asked for, and may ask by it.
+    Links on a direct network also get a link-local address for neighbour discovery.
     """
     for each in plan:
         for place in each.places:
@@ -271,12 +272,12 @@ def _let_ipv6_onto(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_S
 
 
 def configure_requests(plan: Sequence[InterfacePlan], *, linked_ahead: bool = False) -> list[Request]:
-    """What a task's namespace needs once its links are there: addresses, next hop, routes.
+    """Returns the requests that configure a task's addresses, next hops and routes once its links exist.
 
-    The first link has some of it already when the namespace was linked ahead.
+    If ``prelinked`` is set, the first link is already up and has its next hop.
 
-    With several networks, answers leave by the interface whose address they carry: a routing rule per further
-    interface, after a look at the main table's specific routes.
+    With several networks, a reply must leave through the interface that owns its source address. Each additional
+    interface therefore gets a routing rule, which applies after the main table's specific routes.
     """
     requests: list[Request] = []
     for each in plan:
@@ -289,7 +290,7 @@ def configure_requests(plan: Sequence[InterfacePlan], *, linked_ahead: bool = Fa
 
 
 def families(plan: Sequence[InterfacePlan]) -> list[Family]:
-    """The families that a task has addresses of."""
+    """Returns the address families that a task uses."""
     return [family for family in (IPV4, IPV6) if any(place.family is family for each in plan for place in each.places)]
 
 
@@ -305,7 +306,7 @@ def _wanted_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.Rout
 
 
 def wanted_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
-    """The routes of a task's namespace."""
+    """Returns the routes that a task's namespace should have."""
     routes = []
     for each in plan:
         for place in each.places:
@@ -332,7 +333,7 @@ def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[Interf
 
 
 def missing_inside(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:
-    """What a task's namespace lacks of ``configure_requests``, as sentences; links themselves apart."""
+    """Describes the addresses, routes, next hops and rules that are missing from a task's namespace."""
     return [text for family in families(plan) for text in _missing_of(link, plan, family)]
 
 
@@ -365,13 +366,13 @@ def _missing_of(link: NetlinkSocket, plan: Sequence[InterfacePlan], family: Fami
 
 
 def links_down_or_missing(links: Mapping[str, rt.Link], plan: Sequence[InterfacePlan]) -> list[InterfacePlan]:
-    """The interfaces that are not there or not up."""
+    """Returns the interfaces that are missing or down."""
     up = {each.index for each in links.values() if each.is_up}
     return [each for each in plan if each.index not in up]
 
 
 class EnteredTask:
-    """A task's namespace entered again, for repair."""
+    """Netlink sockets in a task's namespace, opened for repairs."""
 
     def __init__(self, namespaces: netns.Namespaces, fd: int) -> None:
         self.fd = fd
@@ -384,11 +385,11 @@ class EnteredTask:
                 raise
 
     def close(self) -> None:
-        """Release the sockets and the fd."""
+        """Closes the sockets and the namespace descriptor."""
         self.link.close()
         self.nftables.close()
         os.close(self.fd)
 
     def repair_resolver(self, sockets: ResolverSockets) -> list[str]:
-        """Restore the redirect to the resolver's sockets."""
+        """Restores the redirect to the DNS server's sockets."""
         return repair_ruleset(self.nftables, task_ruleset(*sockets.ports()))

@@ -1,1 +1,1 @@
-"""Names for tasks: the codec and the zones are pure; resolver and forwarder do the talking."""
+"""DNS for tasks. ``server`` answers queries from the records in ``zone`` and sends the rest to ``upstream``."""

@@ -1,4 +1,4 @@
-"""Answers that are given again to the same question, without reading it, for as long as no name has changed. Pure."""
+"""Caches encoded DNS responses until a zone changes, so that repeated queries need no parsing."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from orch_network.dns.message import Query
 from orch_network.dns.zone import Zone
 
 _MOST_ANSWERS = 256
-#: The longest name, and EDNS.
+#: Enough for the longest name plus an EDNS record.
 _MOST_QUERY_BYTES = 300
 
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """A response without its id. The records that take turns stand there twice: each order of them is one slice."""
+    """A response without its ID. Round-robin records are stored twice, so that every rotation is a single slice."""
 
     outcome: str
     head: bytes
@@ -27,7 +27,7 @@ class _Answer:
 
 
 class KeptAnswers:
-    """Those of one task, by the query without its id."""
+    """The cached responses of one task, keyed by the query bytes without the ID."""
 
     def __init__(self, zones: Sequence[Zone]) -> None:
         self._zones = zones
@@ -35,7 +35,7 @@ class KeptAnswers:
         self._version = 0
 
     def find(self, data: bytes, turn: int) -> tuple[bytes, str] | None:
-        """The response to a query and its outcome; addresses begin with another one each turn."""
+        """Returns the cached response and its outcome, or None. ``rotation`` selects the first address."""
         version = sum([zone.version for zone in self._zones])
         if self._version != version:
             self._version = version
@@ -50,14 +50,14 @@ class KeptAnswers:
         return data[:2] + found.head + records + found.tail, found.outcome
 
     def keep(self, query: Query, data: bytes, response: bytes, outcome: str, turning: int = 1) -> None:
-        """Remember the response to a query.
+        """Caches a response.
 
         Args:
-            query: what was asked.
-            data: the same as it came.
-            response: the answer; one that was cut is not kept, as the records that it shows change from turn to turn.
-            outcome: for the counter.
-            turning: how many records of one size take turns; they stand right behind the question.
+            query: The parsed query.
+            data: The query as received.
+            response: The response. Truncated responses are skipped, because each rotation has different records.
+            outcome: The label for the query counter.
+            turning: The number of equally sized round-robin records that directly follow the question.
         """
         if len(data) > _MOST_QUERY_BYTES or message.is_truncated(response):
             return

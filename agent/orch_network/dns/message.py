@@ -1,4 +1,4 @@
-"""DNS messages: reading queries, writing answers. Pure; never raises anything but ``MalformedMessage``.
+"""Parses DNS queries and encodes responses. Invalid messages raise only ``MalformedMessage``.
 
 Source: RFC 1035, RFC 6891 (EDNS), RFC 2782 (SRV).
 """
@@ -13,7 +13,7 @@ TYPE_A, TYPE_PTR, TYPE_AAAA, TYPE_SRV, TYPE_OPT, TYPE_ANY = 1, 12, 28, 33, 41, 2
 CLASS_IN, CLASS_ANY = 1, 255
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
 MIN_UDP_BYTES = 512
-#: What we announce to accept: fits every path without fragments.
+#: The advertised EDNS payload size, which avoids fragmentation on any path.
 OUR_UDP_BYTES = 1232
 _MAX_UDP_BYTES = 65_507
 _MAX_MESSAGE_BYTES = 65_535
@@ -25,44 +25,44 @@ _POINTER_TO_QUESTION = b"\xc0\x0c"
 
 
 class MalformedMessage(Exception):  # noqa: N818 - a reading's outcome, not a failure of ours
-    """Raised by the codec alone: the bytes are not a DNS message that can be answered."""
+    """The data is not a valid DNS query."""
 
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A question."""
+    """A parsed DNS query."""
 
-    #: Of the message.
+    #: The message ID.
     id: int
-    #: In lower case, without the last dot.
+    #: The name in lower case, without the trailing dot.
     name: str
     #: QTYPE.
     kind: int
     klass: int
-    #: The question section as it came, so that the answer repeats its spelling.
+    #: The original question section, so that the response preserves its letter case.
     question: bytes
     #: The RD bit.
     recursion_desired: bool
     #: 0 for a standard query.
     opcode: int
-    #: How large an answer by UDP may be.
+    #: The maximum size of a UDP response.
     udp_limit_bytes: int
     #: None without EDNS.
     edns_version: int | None
 
 
 def parse_query(data: bytes) -> Query:
-    """Read a query; MalformedMessage if it is none."""
+    """Parses a query, or raises MalformedMessage."""
     if len(data) < 12:
         raise MalformedMessage("shorter than a header")
     number, flags, questions, answers, authorities, additional = _HEADER.unpack_from(data)
     if flags & _FLAG_QR:
         raise MalformedMessage("a response, not a query")
     if questions != 1:
-        raise MalformedMessage("not exactly one question")
+        raise MalformedMessage("expected exactly one question")
     labels, offset = _read_plain_name(data, 12)
     if offset + 4 > len(data):
-        raise MalformedMessage("the question is cut short")
+        raise MalformedMessage("the question is truncated")
     kind, klass = struct.unpack_from(">HH", data, offset)
     limit, version = MIN_UDP_BYTES, None
     end = offset + 4
@@ -82,12 +82,12 @@ def parse_query(data: bytes) -> Query:
 
 
 def _read_plain_name(data: bytes, offset: int) -> tuple[list[bytes], int]:
-    """The labels of an uncompressed name (as questions have) and the offset behind it."""
+    """Returns the labels of an uncompressed name and the offset after it."""
     labels: list[bytes] = []
     start = offset
     while True:
         if offset >= len(data):
-            raise MalformedMessage("a name is cut short")
+            raise MalformedMessage("a name is truncated")
         length = data[offset]
         if length == 0:
             return labels, offset + 1
@@ -95,7 +95,7 @@ def _read_plain_name(data: bytes, offset: int) -> tuple[list[bytes], int]:
             raise MalformedMessage("a question's name must not be compressed")
         label = bytes(data[offset + 1 : offset + 1 + length])
         if len(label) < length or b"." in label:
-            raise MalformedMessage("a label is cut short or holds a dot")
+            raise MalformedMessage("a label is truncated or contains a dot")
         offset += 1 + length
         if offset - start > 254:
             raise MalformedMessage("a name is longer than 255 bytes")
@@ -103,15 +103,15 @@ def _read_plain_name(data: bytes, offset: int) -> tuple[list[bytes], int]:
 
 
 def _find_edns(data: bytes, offset: int, records: int) -> tuple[int, int | None]:
-    """The EDNS payload size and version among the records behind the question."""
+    """Returns the EDNS payload size and version from the records after the question."""
     for _ in range(records):
         offset = _skip_name(data, offset)
         if offset + 10 > len(data):
-            raise MalformedMessage("a record is cut short")
+            raise MalformedMessage("a record is truncated")
         kind, klass, ttl, length = _RECORD.unpack_from(data, offset)
         offset += 10 + length
         if offset > len(data):
-            raise MalformedMessage("a record's data is cut short")
+            raise MalformedMessage("a record's data is truncated")
         if kind == TYPE_OPT:
             return max(MIN_UDP_BYTES, min(klass, _MAX_UDP_BYTES)), ttl >> 16 & 0xFF
     return MIN_UDP_BYTES, None
@@ -127,28 +127,29 @@ def _skip_name(data: bytes, offset: int) -> int:
         if length > 63:
             break
         offset += 1 + length
-    raise MalformedMessage("a record's name is cut short")
+    raise MalformedMessage("a record's name is truncated")
 
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """What an answer says: records of one type, all for the question's name."""
+    """An answer section: records of one type for the queried name."""
 
     kind: int
     data: Sequence[bytes]
     ttl_s: int
-    #: Whole records (``encode_record``) that spare the client a question, as far as there is room.
+    #: Encoded records for the additional section. They are included if there is room.
     additional: Sequence[bytes] = ()
 
 
 def build_answer(query: Query, rcode: int, records: Records | None = None, *, limit_bytes: int | None = None) -> bytes:
-    """A response to ``query``.
+    """Encodes the response to a query.
 
     Args:
-        query: what was asked.
-        rcode: NOERROR, NXDOMAIN …
-        records: the answer section; None for an empty one.
-        limit_bytes: size allowed; None takes the query's UDP limit. Records that do not fit are left out and TC is set.
+        query: The query.
+        rcode: The response code, such as NOERROR or NXDOMAIN.
+        records: The answer section, or None to leave it empty.
+        limit_bytes: The maximum size, by default the query's UDP limit. Records that do not fit are omitted and TC is
+            set.
     """
     limit = query.udp_limit_bytes if limit_bytes is None else limit_bytes
     tail = b""
@@ -174,7 +175,7 @@ def build_answer(query: Query, rcode: int, records: Records | None = None, *, li
 
 
 def _fitting(records: Sequence[bytes], room: int) -> list[bytes]:
-    """The first records that fit."""
+    """Returns the leading records that fit into ``room`` bytes."""
     found = []
     for record in records:
         room -= len(record)
@@ -185,24 +186,24 @@ def _fitting(records: Sequence[bytes], room: int) -> list[bytes]:
 
 
 def encode_record(name: bytes, kind: int, data: bytes, ttl_s: int) -> bytes:
-    """A record of its own name, in wire form."""
+    """Encodes a complete resource record."""
     return name + _RECORD.pack(kind, CLASS_IN, ttl_s, len(data)) + data
 
 
 def encode_server(port: int, name: bytes) -> bytes:
-    """The data of an SRV record; all servers are equal."""
+    """Encodes the data of an SRV record with priority and weight 0."""
     return struct.pack(">HHH", 0, 0, port) + name
 
 
 def first_record(query: Query, response: bytes) -> tuple[int, int]:
-    """Where the first record of a response of ours (``build_answer``) begins, and its size."""
+    """Returns the offset and size of the first record in a response from ``build_answer``."""
     begin = 12 + len(query.question)
     name = len(_POINTER_TO_QUESTION)
     return begin, name + _RECORD.size + _RECORD.unpack_from(response, begin + name)[3]
 
 
 def answers_query(data: bytes, query_id: int, question: bytes) -> bool:
-    """Whether ``data`` is a response to the question that was sent upstream under ``query_id``."""
+    """Returns whether ``data`` is the response to a query that was sent upstream."""
     if len(data) < 12 + len(question):
         return False
     number, flags, questions, *_ = _HEADER.unpack_from(data)
@@ -212,22 +213,22 @@ def answers_query(data: bytes, query_id: int, question: bytes) -> bool:
 
 
 def rcode_of(data: bytes) -> int:
-    """The (basic) response code of a message of at least 12 bytes."""
+    """Returns the 4-bit response code of a message of at least 12 bytes."""
     return data[3] & 15
 
 
 def is_truncated(data: bytes) -> bool:
-    """Whether TC is set in a message of at least 12 bytes."""
+    """Returns whether TC is set in a message of at least 12 bytes."""
     return bool(data[2] & 2)
 
 
 def with_id(data: bytes, number: int) -> bytes:
-    """The message under another id."""
+    """Returns a copy of the message with a new ID."""
     return number.to_bytes(2, "big") + data[2:]
 
 
 def encode_name(name: str) -> bytes:
-    """A name in wire form; ValueError if a label is empty or too long."""
+    """Encodes a name in wire format. Raises ValueError if a label is empty or too long."""
     wire = bytearray()
     for label in name.split("."):
         raw = label.encode("latin-1")
@@ -239,7 +240,7 @@ def encode_name(name: str) -> bytes:
 
 
 def reverse_address(name: str) -> bytes | None:
-    """The address that a name under in-addr.arpa or ip6.arpa (RFC 3596, 2.5) stands for; None for any other name."""
+    """Returns the address for a name under in-addr.arpa or ip6.arpa (RFC 3596, 2.5), or None for other names."""
     labels = name.split(".")
     if len(labels) == 34 and labels[32:] == ["ip6", "arpa"]:
         digits = "".join(reversed(labels[:32]))

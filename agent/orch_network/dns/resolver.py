@@ -1,4 +1,7 @@
-"""The resolver at 127.0.0.11 of every task: the socket that a query comes by says whose it is."""
+"""The DNS server that answers every task's queries at 127.0.0.11.
+
+Each task has its own sockets, so the receiving socket identifies the task. `DnsServer.answer` builds the responses.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,16 @@ from orch_network.dns.cache import KeptAnswers
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.upstream import Upstream, UpstreamServers
 
-#: Queries of one task in a row, before others have their turn.
+#: The maximum number of queries read from one task before other tasks are served.
 _UDP_BURST = 32
 _QUERY_BYTES = 65_535
-#: Queries that a client may send ahead on one connection.
+#: The limit on pipelined query data per connection.
 _TCP_BUFFERED_BYTES = 8 * 1024
 
 
 @dataclass(slots=True)
 class DnsView:
-    """What a task sees: its networks' zones in order, and whom it may ask else: its own servers, those of the node."""
+    """The zones that a task can see, in search order, and where its other queries are forwarded."""
 
     task_id: str
     zones: Sequence[zone.Zone]
@@ -48,7 +51,7 @@ class _Served:
 
 
 class Resolver:
-    """Answers the queries of all tasks of the node."""
+    """The DNS server for all tasks on the node."""
 
     def __init__(self, loop: Loop, upstream: Upstream, counters: Counters) -> None:
         self._loop = loop
@@ -61,19 +64,19 @@ class Resolver:
         self.tcp_connections = 0
 
     def serve(self, view: DnsView, sockets: ResolverSockets) -> None:
-        """Answer a task; the sockets are ours from here on."""
+        """Starts serving a task and takes ownership of its sockets."""
         served = _Served(view, sockets)
         self._served[view.task_id] = served
         self._loop.watch(sockets.udp.fileno(), lambda _events: self._on_udp(served))
         self._loop.watch(sockets.tcp.fileno(), lambda _events: self._on_accept(served))
 
     def sockets_of(self, task_id: str) -> ResolverSockets | None:
-        """The sockets of a task that is served."""
+        """Returns a task's sockets, or None if the task is not being served."""
         served = self._served.get(task_id)
         return served.sockets if served is not None else None
 
     def stop(self, task_id: str) -> None:
-        """Stop answering a task and close its sockets, which releases its namespace."""
+        """Stops serving a task and closes its sockets, which releases its namespace."""
         served = self._served.pop(task_id, None)
         if served is None:
             return
@@ -92,7 +95,7 @@ class Resolver:
             except BlockingIOError:
                 return
             except OSError:
-                # An earlier answer could not be delivered (the client is gone): the error is reported here once.
+                # An earlier response could not be delivered. The kernel reports that once, on the next read.
                 self._counters.dns("send_failed")
                 continue
             data = bytes(self._view[:size])
@@ -125,9 +128,9 @@ class Resolver:
         client.setblocking(False)  # noqa: FBT003 -- the standard library's signature
         _TcpConnection(self, self._loop, served, client)
 
-    # ---- both ------------------------------------------------------------------------------------------------------
+    # ---- answers ---------------------------------------------------------------------------------------------------
     def answer(self, view: DnsView, data: bytes, send: Callable[[bytes], None], *, by_tcp: bool) -> None:
-        """Answer one query; ``send`` is called at most once, now or later."""
+        """Answers a query. ``send`` is called at most once, immediately or after the query has been forwarded."""
         try:
             query = message.parse_query(data)
         except message.MalformedMessage:
@@ -158,9 +161,11 @@ class Resolver:
             send(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit))
 
     def _answer_locally(self, view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
-        """The answer, its outcome, and how many of its records take turns (0: an answer that is not kept).
+        """Answers a query from the task's zones.
 
-        None if the question is not about our names.
+        Returns:
+            The response, its outcome and the number of round-robin records (0 disables caching), or None if the name is
+                not local.
         """
         refused = _refusal(query)
         if refused:
@@ -178,8 +183,7 @@ class Resolver:
         wants_ipv6 = query.kind == message.TYPE_AAAA or (query.kind == message.TYPE_ANY and not addresses.ipv4)
         kind, found = (message.TYPE_AAAA, addresses.ipv6) if wants_ipv6 else (message.TYPE_A, addresses.ipv4)
         if not found or query.kind not in (kind, message.TYPE_ANY):
-            # The other family, and all else, of a name that is ours: it exists, there is no such data; at once and for
-            # certain.
+            # The name exists but has no record of this type. Reply with NODATA instead of forwarding.
             return message.build_answer(query, message.NOERROR, limit_bytes=limit), "local_empty", 1
         self._turn += 1
         records = Records(kind, zone.rotated(found, self._turn), limits.DNS_TTL_S)
@@ -187,7 +191,7 @@ class Resolver:
 
     @staticmethod
     def _answer_servers(view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
-        """For ``_PORT._PROTOCOL.SERVICE``: a port without a name, or a service without tasks, does not exist."""
+        """Answers ``_PORT._PROTOCOL.SERVICE``. Unknown port names and services without tasks yield NXDOMAIN."""
         found = zone.servers(view.zones, query.name, view.stack_id)
         if found is None:
             return None
@@ -206,7 +210,7 @@ class Resolver:
 
 
 def _refusal(query: Query) -> int:
-    """The response code for what is not served; 0 for what is."""
+    """Returns the response code for an unsupported query, or 0 if the query is supported."""
     if query.edns_version:
         return message.BADVERS
     if query.opcode != 0:
@@ -215,7 +219,7 @@ def _refusal(query: Query) -> int:
 
 
 class _TcpConnection:
-    """One client by TCP; answers go out in the order in which they become ready (RFC 7766, 6.2.1.1)."""
+    """A TCP client. Responses are sent in the order in which they become ready (RFC 7766, 6.2.1.1)."""
 
     def __init__(self, resolver: Resolver, loop: Loop, served: _Served, client: socket.socket) -> None:
         self._resolver = resolver
@@ -231,7 +235,7 @@ class _TcpConnection:
         self._timer: Timer = loop.after(limits.DNS_TCP_IDLE_S, self._close_if_idle)
 
     def close(self) -> None:
-        """End the connection."""
+        """Closes the connection."""
         if self._closed:
             return
         self._closed = True
@@ -279,5 +283,5 @@ class _TcpConnection:
         with contextlib.suppress(OSError):
             if self._socket.send(framed) == len(framed):
                 return
-        # The client does not read: it is not our part to buffer for it.
+        # Disconnect a client that is not reading instead of buffering for it.
         self.close()

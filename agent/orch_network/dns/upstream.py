@@ -1,7 +1,7 @@
-"""Asking the node's own resolvers for names that are not ours.
+"""Forwards queries for external names to upstream DNS servers.
 
-A socket and a random id per query (a fresh port each: an answer cannot be guessed), one server after the other, a
-bounded number at a time. The sockets are those of the node's namespace.
+Each query gets a new socket and a random ID, which makes responses hard to forge. Servers are tried in order, and the
+number of queries in flight is limited. Queries to the node's servers are sent from the host namespace.
 """
 
 # pathlib is not loaded in this small process
@@ -22,14 +22,14 @@ from orch_network.dns import message
 from orch_network.dns.message import Query
 from orch_network.errors import InvalidRequest
 
-#: Called once with the response (under the client's id) or None, and the outcome for the counter.
+#: Called once with the response (carrying the client's ID) or None, and the outcome label for the counter.
 Reply = Callable[[bytes | None, str], None]
 _REREAD_EVERY_S = 5.0
 _DNS_PORT = 53
 
 
 def parse_resolv_conf(text: str) -> tuple[str, ...]:
-    """The first three name servers of a resolv.conf(5), of either family; fe80::1%eth0 keeps its interface."""
+    """Returns the first three name servers in a resolv.conf(5), including any zone ID as in fe80::1%eth0."""
     servers = []
     for line in text.splitlines():
         words = line.split("#", 1)[0].split(";", 1)[0].split()
@@ -44,14 +44,14 @@ def parse_resolv_conf(text: str) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class UpstreamServers:
-    """Whom to ask, and how a socket is made that reaches them."""
+    """Server addresses, and a factory for sockets that can reach them."""
 
     addresses: tuple[str, ...]
     open_socket: Callable[[int, int], socket.socket] = socket.socket
 
 
 class Upstream:
-    """The resolvers of the node; the file is read again when it changes."""
+    """The DNS forwarder. It reloads resolv.conf when the file changes."""
 
     def __init__(self, loop: Loop, resolv_conf: str, port: int = _DNS_PORT) -> None:
         self._loop = loop
@@ -77,20 +77,20 @@ class Upstream:
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """The node's servers in use."""
+        """The node's current name servers."""
         return self._servers.addresses
 
     @property
     def in_flight(self) -> int:
-        """How many queries wait at present."""
+        """The number of queries that are waiting for a response."""
         return self._total
 
     def ask(
         self, task_id: str, query: Query, data: bytes, reply: Reply, *, by_tcp: bool, own: UpstreamServers | None = None
     ) -> None:
-        """Forward a query to a task's own servers, else to the node's.
+        """Forwards a query to the task's own servers if it has any, and otherwise to the node's.
 
-        ``reply`` is called later, or at once if there is nobody to ask or no room.
+        ``reply`` is called immediately if there are no servers or too many queries are in flight.
         """
         servers = own or self._servers
         if not servers.addresses:
@@ -116,14 +116,14 @@ class Upstream:
 
 @dataclass(slots=True)
 class _Incoming:
-    """A response by TCP while it arrives."""
+    """The send and receive buffers of a TCP exchange."""
 
     outgoing: bytes
     received: bytearray
 
 
 class _Exchange:
-    """One query on its way through the servers."""
+    """A forwarded query, which is sent to one server after another."""
 
     def __init__(
         self, loop: Loop, servers: UpstreamServers, port: int, query: Query, *, data: bytes, reply: Reply, by_tcp: bool
@@ -143,7 +143,7 @@ class _Exchange:
         self._tcp = _Incoming(b"", bytearray())
 
     def start(self) -> None:
-        """Ask the next server, or give up."""
+        """Tries the next server, or gives up if none is left."""
         self._close()
         if not self._servers:
             if self._fallback is not None:
@@ -184,7 +184,7 @@ class _Exchange:
         except BlockingIOError:
             return
         except OSError:
-            # "Connection refused": nobody listens there.
+            # Usually ECONNREFUSED.
             self.start()
             return
         self._consider(data)
@@ -211,13 +211,13 @@ class _Exchange:
             if message.answers_query(answer, self._id, self._query.question):
                 self._consider(answer)
             else:
-                self.start()  # one question, one answer: whatever else comes is not collected
+                self.start()  # only one response is read per connection
         elif not chunk:
             self.start()
 
     def _consider(self, data: bytes) -> None:
         if not message.answers_query(data, self._id, self._query.question):
-            return  # not for this query: go on waiting until the time is up
+            return  # unrelated packet: keep waiting until the timeout
         if message.rcode_of(data) in (message.SERVFAIL, message.REFUSED, message.NOTIMP):
             self._fallback = data
             self.start()

@@ -1,13 +1,15 @@
-"""The names of one network, and what a task sees of the networks that it is in. Pure.
+"""The DNS records of a network, and lookups across all networks of a task.
 
-web, aliases of web     the VIP; without one (dnsrr) the addresses of all endpoints
-tasks.web               the addresses of all endpoints
-2.web                   the endpoint of slot 2
-HOSTNAME                one endpoint, by its own aliases
-NAME.NETWORK            any of these, of one network by name
-_80._tcp.web            (SRV) the port and name of each endpoint; _http._tcp.web where the port has that name
+A service called ``web`` has these names::
 
-If a service of the task's own stack has a name, services of other stacks are left out of the answer.
+    web, and its aliases    the VIP, or all endpoints in dnsrr mode
+    tasks.web               all endpoints
+    2.web                   the endpoint in slot 2
+    HOSTNAME                the endpoint with that alias
+    NAME.NETWORK            any of the above on a specific network
+    _80._tcp.web            an SRV record per endpoint; also _http._tcp.web if the port has that name
+
+If a name exists in the task's own stack, services of other stacks are omitted from the answer.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ _T = TypeVar("_T")
 
 
 class Addresses(NamedTuple):
-    """What a name stands for, by family."""
+    """The addresses of a name, by family."""
 
     ipv4: tuple[bytes, ...]
     ipv6: tuple[bytes, ...]
@@ -37,7 +39,7 @@ class SrvTarget(NamedTuple):
 
 
 def _all_of(found: Iterable[Addresses]) -> Addresses:
-    """Those of several owners together, each once."""
+    """Merges address lists and removes duplicates."""
     found = tuple(found)
     return Addresses(
         tuple(dict.fromkeys(address for each in found for address in each.ipv4)),
@@ -52,24 +54,24 @@ def _parsed(ipv4: str, ipv6: str, what: str) -> Addresses:
 
 
 class Zone:
-    """The names of one network. A change of one service costs what that service has names."""
+    """The DNS records of one network. The cost of an update depends only on the service that changed."""
 
     def __init__(self, network_name: str) -> None:
         self._suffix = f".{network_name.lower()}"
         self._network_name = network_name.lower()
-        # name -> service id -> addresses: two services may share an alias, then the answer holds both.
+        # name -> service ID -> addresses. If two services share an alias, the answer includes both.
         self._names: dict[str, dict[str, Addresses]] = {}
         self._owned: dict[str, tuple[tuple[str, ...], tuple[bytes, ...], tuple[str, ...]]] = {}
         self._reverse: dict[bytes, dict[str, str]] = {}
-        #: By their names and aliases, then by id.
+        #: By name or alias, then by service ID.
         self._services: dict[str, dict[str, Service]] = {}
-        #: By service id.
+        #: By service ID.
         self._stack_ids: dict[str, str] = {}
-        #: Another one after each change.
+        #: Incremented on every change.
         self.version = 0
 
     def put(self, service: Service) -> None:
-        """Add or replace the names of a service."""
+        """Adds or replaces the records of a service."""
         self.remove(service.id)
         self._stack_ids[service.id] = service.stack_id
         names = service_names(service)
@@ -83,7 +85,7 @@ class Zone:
         self._owned[service.id] = (tuple(names), tuple(reverse), _titles(service))
 
     def remove(self, service_id: str) -> None:
-        """Forget the names of a service; an unknown one is fine."""
+        """Removes the records of a service, if any."""
         self.version += 1
         self._stack_ids.pop(service_id, None)
         names, addresses, titles = self._owned.pop(service_id, ((), (), ()))
@@ -123,7 +125,7 @@ class Zone:
         return found[0] if len(found) == 1 else _all_of(found)
 
     def servers(self, name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
-        """Returns who serves ``_PORT._PROTOCOL.SERVICE``, or None. ``stack_id`` limits the search to one stack."""
+        """Returns the targets of ``_PORT._PROTOCOL.SERVICE``, or None. ``stack_id`` limits the search to one stack."""
         port, protocol, title = (*name.split(".", 2), "", "")[:3]
         services = self._find(self._services, title, stack_id)
         if not services or port[:1] != "_" or protocol[:1] != "_":
@@ -138,7 +140,7 @@ class Zone:
         )
 
     def reverse(self, address: bytes) -> tuple[str, ...]:
-        """The names of an address; empty if it is not of this network."""
+        """Returns the names of an address, if it is in this network."""
         return tuple(self._reverse.get(address, {}).values())
 
 
@@ -147,7 +149,7 @@ def _titles(service: Service) -> tuple[str, ...]:
 
 
 def _port_number(service: Service, port: str, protocol: str) -> int:
-    """The number of a port by number or name; 0 if the service has none of that name."""
+    """Resolves a port number or name. Returns 0 if the service has no such port."""
     if protocol not in ("tcp", "udp"):
         return 0
     if port.isascii() and port.isdecimal():
@@ -157,13 +159,13 @@ def _port_number(service: Service, port: str, protocol: str) -> int:
 
 
 def _task_name(endpoint: Endpoint, service: Service) -> str:
-    """The name, network apart, that leads to one task."""
+    """Returns the DNS name of a task without the network suffix."""
     name = f"{endpoint.slot}.{service.name}" if endpoint.slot else next(iter(endpoint.aliases), service.name)
     return name.lower()
 
 
 def service_names(service: Service) -> dict[str, Addresses]:
-    """All names of a service, in lower case, with their addresses."""
+    """Returns all names of a service, in lower case, with their addresses."""
     endpoints = [(each, _parsed(each.address, each.address6, "endpoint")) for each in service.endpoints]
     everyone = _all_of(addresses for _, addresses in endpoints)
     front = _parsed(service.vip, service.vip6, "vip") if service.vip or service.vip6 else everyone
@@ -179,7 +181,7 @@ def service_names(service: Service) -> dict[str, Addresses]:
         for endpoint, addresses in endpoints:
             if endpoint.slot:
                 add(f"{endpoint.slot}.{name}", addresses)
-    # Many services name the host of their containers like themselves: that name stays the service's.
+    # Services often use their own name as the hostname. That name must still resolve to the service.
     taken = frozenset(names)
     for endpoint, addresses in endpoints:
         for alias in endpoint.aliases:
@@ -189,7 +191,7 @@ def service_names(service: Service) -> dict[str, Addresses]:
 
 
 def service_reverse(service: Service) -> dict[bytes, str]:
-    """The name, network apart, that each address of a service stands for."""
+    """Returns the PTR name of each address of a service, without the network suffix."""
     reverse: dict[bytes, str] = {}
     for each in service.endpoints:
         name = _task_name(each, service)
@@ -217,19 +219,19 @@ def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | 
 
 
 def servers(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
-    """What a task that is in ``zones`` sees of a service's port; None if none of them knows the service."""
+    """Returns the SRV targets that a task in ``zones`` can see, or None if the service is unknown."""
     scope = _scope(zones, name.split(".", 2)[-1], stack_id)
     found = [each for zone in zones if (each := zone.servers(name, scope)) is not None]
     return tuple(server for each in found for server in each) if found else None
 
 
 def reverse(zones: Iterable[Zone], address: bytes) -> tuple[str, ...]:
-    """The names that a task in ``zones`` sees for an address."""
+    """Returns the PTR names of an address for a task in ``zones``."""
     return tuple(name for zone in zones for name in zone.reverse(address))
 
 
 def rotated(addresses: Sequence[bytes], turn: int) -> Sequence[bytes]:
-    """The same addresses, beginning with another one each turn."""
+    """Returns the addresses rotated by ``rotation`` positions."""
     if len(addresses) < 2:
         return addresses
     first = turn % len(addresses)

@@ -1,4 +1,4 @@
-"""What this node offers to networks, in the words of `orch_model.network.features`: kinds of links, and interfaces."""
+"""Detects the node's link types and interfaces, in the format of `orch_model.network.features`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _LINK_LOCAL = (b"\xa9\xfe", b"\xfe\x80")
 
 
 def node_features() -> list[str]:
-    """The words for the namespace that the caller is in; interfaces that a bridge or bond holds are left out.
+    """Returns the features of the current namespace, omitting interfaces that belong to a bridge or bond.
 
     Raises:
-        KernelError: the kernel does not answer.
+        KernelError: A netlink request failed.
     """
     link = NetlinkSocket(NETLINK_ROUTE)
     try:
@@ -32,7 +32,7 @@ def node_features() -> list[str]:
 
 
 def can_encrypt() -> bool:
-    """Whether the kernel has WireGuard, as far as it says."""
+    """Returns whether the kernel reports WireGuard support."""
     try:
         return wireguard.find_family() > 0
     except KernelError:
@@ -40,10 +40,10 @@ def can_encrypt() -> bool:
 
 
 def addresses_by_link() -> dict[str, list[str]]:
-    """The addresses of the caller's interfaces by their names; loopback and link-local ones are left out.
+    """Returns the addresses of each interface, omitting loopback and link-local addresses.
 
     Raises:
-        KernelError: the kernel does not answer.
+        KernelError: A netlink request failed.
     """
     link = NetlinkSocket(NETLINK_ROUTE)
     try:

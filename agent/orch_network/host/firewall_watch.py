@@ -1,4 +1,4 @@
-"""Notices changes to the node's nftables ruleset. A firewall reload often deletes orch's tables with all others."""
+"""Watches the node's nftables ruleset, because a firewall reload often deletes orch's tables too."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class FirewallWatch:
         self._check()
 
     def _discard_events(self) -> None:
-        """The check reads the ruleset itself, so neither the content of events nor their loss matters."""
+        """Drains the socket. The check reads the ruleset itself, so lost events do not matter."""
         for _ in range(_MAX_READS):
             try:
                 self._socket.recv(1)

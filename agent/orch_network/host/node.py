@@ -1,4 +1,4 @@
-"""The node's side: uplinks to the routers, published ports, masquerade, the operator's chain, other firewalls."""
+"""Manages the host namespace: uplinks to the routers, published ports and masquerading."""
 
 # pathlib is not loaded in this small process
 # ruff: noqa: PTH123
@@ -37,20 +37,20 @@ _UPLINK_POOLS = (
 
 
 def uplink_name(root: str, network_id: str) -> str:
-    """The node's end of an uplink; 12 of at most 15 characters, different for another root or network."""
+    """Returns the 12-character name of the node's end of an uplink, which is unique per root and network."""
     return limits.UPLINK_PREFIX + short_digest(f"{root}\0{network_id}".encode(), 4)
 
 
 def free_uplink(used: Collection[int]) -> Uplink:
-    """The lowest free pair of link-local addresses."""
+    """Returns the lowest unused pair of uplink addresses."""
     for index in range(limits.MAX_NETWORKS):
         if index not in used:
             return Uplink(index)
-    raise NetworkLimitExceeded(f"a node has at most {limits.MAX_NETWORKS} networks; remove one that is not used")
+    raise NetworkLimitExceeded(f"a node can have at most {limits.MAX_NETWORKS} networks; remove an unused one")
 
 
 class NodeTable:
-    """Table ``orch`` of one address family: what is published, and the rules around it."""
+    """The node's ``orch`` table for one address family, including its published ports."""
 
     def __init__(self, nftables: Nftables) -> None:
         self._nftables = nftables
@@ -59,7 +59,7 @@ class NodeTable:
         self._elements: dict[str, dict[bytes, bytes]] = _nothing_published()
 
     def _place(self, port: PublishedPort) -> tuple[str, bytes] | None:
-        """Map and key of a port; None if it is published at addresses of the other family."""
+        """Returns the map and key for a port, or None if it is published only in the other family."""
         words = port_words(port.protocol, port.published)
         if not port.host_ip:
             return NODE_PUBLISHED, words
@@ -69,23 +69,23 @@ class NodeTable:
         return (NODE_PUBLISHED, words) if address == self._family.any_address else (NODE_PUBLISHED_AT, address + words)
 
     def _wanted(self, port: PublishedPort, router: Router) -> dict[str, dict[bytes, bytes]]:
-        """The element of a port; none if its network does not have this family, or the proxy listens there."""
+        """Returns a port's map element, unless its network lacks this family or the proxy handles the port."""
         place = self._place(port)
         if port.proxy_protocol or place is None or self._family not in router.families:
             return {}
         return {place[0]: {place[1]: router.uplink.router_address(self._family)}}
 
     def publish(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Replace all published ports."""
+        """Replaces all published ports."""
         before, self._elements = self._elements, _nothing_published()
         self.expect(ports, routers)
         self._change(before, self._elements)
 
     def publish_one(self, port: PublishedPort, router: Router) -> None:
-        """Add or replace one published port."""
+        """Adds or replaces a published port."""
         changes = self._wanted(port, router)
         if not changes:
-            self.unpublish_one(port)  # it may have led to a network that has this family
+            self.unpublish_one(port)  # the port's previous network may have had this family
         for set_name, wanted in changes.items():
             elements = self._elements[set_name]
             before = {key: elements[key] for key in wanted if key in elements}
@@ -93,14 +93,14 @@ class NodeTable:
             self._change({set_name: before}, {set_name: wanted})
 
     def unpublish_one(self, port: PublishedPort) -> None:
-        """Remove one published port."""
+        """Removes a published port."""
         set_name, key = self._place(port) or (NODE_PUBLISHED, b"")
         data = self._elements[set_name].pop(key, None)
         if data is not None:
             self._change({set_name: {key: data}}, {set_name: {}})
 
     def expect(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Want these ports as well; ``repair`` does the rest."""
+        """Adds ports to the desired state. The next ``repair`` applies them."""
         for port in ports:
             for set_name, wanted in self._wanted(port, routers[port.network_id]).items():
                 self._elements[set_name].update(wanted)
@@ -115,11 +115,11 @@ class NodeTable:
             self.repair()
 
     def repair(self) -> list[tuple[str, str]]:
-        """Make the table what it should be; returns (kind, what was wrong)."""
+        """Repairs the table. Returns the repairs as (kind, detail)."""
         found = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
         found += [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
         if found:
-            # Only a flow's first packet passes the NAT rules: flows that began without them would never recover.
+            # NAT rules only see a flow's first packet, so flows that started without them would never recover.
             conntrack.forget_untranslated(self._nftables.netlink, self._family, self._needs_translation)
         return found
 
@@ -137,9 +137,9 @@ def _nothing_published() -> dict[str, dict[bytes, bytes]]:
 
 
 class NodeSide:
-    """Links and tables ``orch`` of the namespace in which the process was started.
+    """The uplinks and ``orch`` tables in the namespace where the process was started.
 
-    The table of IPv6 is made with the first network that has it, as is everything else of that family.
+    IPv6 is set up when the first network needs it.
     """
 
     def __init__(self) -> None:
@@ -149,13 +149,13 @@ class NodeSide:
         self.claims = PortClaims()
 
     def close(self) -> None:
-        """Release the sockets."""
+        """Closes the sockets."""
         self._link.close()
         self._nftables.close()
 
     # ---- uplinks ---------------------------------------------------------------------------------------------------
     def connect(self, router: Router) -> None:
-        """Make the uplink of a router that has none; a half of an earlier one is replaced."""
+        """Creates a router's uplink, replacing any leftover link of the same name."""
         if router.has_ipv6 and IPV6 not in self._tables:
             self._add_ipv6()
             self._tables[IPV6].repair()
@@ -176,9 +176,9 @@ class NodeSide:
         self._nftables.distrust()
 
     def carry(self, router: Router, carrier: NetlinkSocket | None = None) -> None:
-        """Make the VXLAN device of a router, in place of one of other settings.
+        """Creates or replaces a router's VXLAN device.
 
-        Its UDP socket is in the namespace of ``carrier``, else the node's.
+        Its UDP socket is in the namespace of ``carrier``, or by default in the host namespace.
         """
         wanted = router.overlay.wanted
         if wanted is None:
@@ -189,12 +189,12 @@ class NodeSide:
         (carrier or self._link).execute([request])
 
     def forget_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: bytes) -> None:
-        """Drop the node's own tracking of flows that a router has forgotten, as far as they went by its uplink."""
+        """Deletes the host's conntrack entries for flushed router flows that used the uplink."""
         if directions:
             conntrack.forget_opposites(self._nftables.netlink, family, directions, uplink)
 
     def disconnect(self, link_name: str) -> None:
-        """Remove an uplink; one that is gone is fine."""
+        """Removes an uplink if it exists."""
         self._link.execute([rt.delete_link(link_name)])
 
     def _index(self, name: str) -> int:
@@ -204,7 +204,7 @@ class NodeSide:
         return link.index
 
     def _configure(self, router: Router, index: int) -> None:
-        # Settings first: where a host has IPv6 switched off, a link takes no address until it is told to.
+        # Sysctls come first. If IPv6 is disabled on the host, the link rejects addresses until it is enabled.
         for name, value in _uplink_sysctls(router).items():
             netns.write_sysctl(name, value)
         self._link.execute(
@@ -218,7 +218,7 @@ class NodeSide:
         )
 
     def repair_uplinks(self, routers: Iterable[Router]) -> list[tuple[str, str]]:
-        """Make the uplinks of all routers what they should be; returns (kind, what was wrong)."""
+        """Repairs the uplinks of all routers. Returns the repairs as (kind, detail)."""
         found: list[tuple[str, str]] = []
         if netns.read_sysctl("ipv4/ip_forward") != "1":
             netns.write_sysctl("ipv4/ip_forward", "1")
@@ -248,7 +248,7 @@ class NodeSide:
         return found
 
     def _read_entries(self) -> set[object]:
-        """Addresses, and of IPv6 neighbours and routes: as ``_uplink_addresses`` and its like name them."""
+        """Returns the host's addresses, IPv6 neighbours and IPv6 routes."""
         link, dump = self._link, self._link.dump
         found: set[object] = {
             rt.read_address(body) for family in self._tables for body in dump(rt.list_addresses(family))
@@ -260,26 +260,26 @@ class NodeSide:
 
     # ---- published ports -------------------------------------------------------------------------------------------
     def publish(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Replace all published ports."""
+        """Replaces all published ports."""
         free = self._claim(ports, routers)
         for table in self._tables.values():
             table.publish(free, routers)
 
     def publish_one(self, port: PublishedPort, router: Router) -> None:
-        """Add or replace one published port."""
+        """Adds or replaces a published port."""
         if not is_the_proxys(port, router.families) and not self.claims.take(port.key, router.families):
             return
         for table in self._tables.values():
             table.publish_one(port, router)
 
     def unpublish_one(self, port: PublishedPort) -> None:
-        """Remove one published port."""
+        """Removes a published port."""
         for table in self._tables.values():
             table.unpublish_one(port)
         self.claims.release(port.key)
 
     def expect(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """After a restart: want these ports; ``repair_table`` does the rest."""
+        """Restores the desired ports after a restart. The next ``repair_table`` applies them."""
         if any(router.has_ipv6 for router in routers.values()):
             self._add_ipv6()
         free = self._claim(ports, routers)
@@ -287,13 +287,13 @@ class NodeSide:
             table.expect(free, routers)
 
     def _claim(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> list[PublishedPort]:
-        """The ports that no program of the node has; the proxy claims its own by listening."""
+        """Reserves ports and returns those that were available. The proxy reserves its own by listening."""
         kernels = [port for port in ports if not is_the_proxys(port, routers[port.network_id].families)]
         self.claims.keep(port.key for port in kernels)
         return [port for port in kernels if self.claims.take(port.key, routers[port.network_id].families)]
 
     def claim_again(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> list[tuple[str, str]]:
-        """Publish what programs of the node have given up; hold what the proxy has."""
+        """Publishes ports that a host program has released, and reserves ports that the proxy has released."""
         found: list[tuple[str, str]] = []
         for port in ports:
             router = routers[port.network_id]
@@ -302,18 +302,18 @@ class NodeSide:
             was_refused = port.key in self.claims.refused
             if self.claims.take(port.key, router.families) and was_refused:
                 self.publish_one(port, router)
-                found.append(("taken-port", f"port {port.published}/{port.protocol} is free now, and published"))
+                found.append(("taken-port", f"port {port.published}/{port.protocol} became free and was published"))
         return found
 
     def repair_table(self) -> list[tuple[str, str]]:
-        """Make the node's tables what they should be; returns (kind, what was wrong)."""
+        """Repairs the node's tables. Returns the repairs as (kind, detail)."""
         if self._nftables.is_as_left():
             return []
         with self._nftables.examined():
             return [repair for table in self._tables.values() for repair in table.repair()]
 
     def remove_table(self) -> None:
-        """Remove tables ``orch``, the operator's chains included."""
+        """Removes the ``orch`` tables, including the operator's chains."""
         for nftables in (self._nftables, self._nftables.of(IPV6)):
             if limits.TABLE in nftables.tables():
                 batch = nftables.batch("remove the node's table")
@@ -321,7 +321,7 @@ class NodeSide:
                 nftables.commit(batch)
 
     def remove_uplinks(self) -> None:
-        """Remove every uplink."""
+        """Removes all uplinks."""
         self.repair_uplinks(())
 
     # ---- other firewalls -------------------------------------------------------------------------------------------
@@ -330,7 +330,7 @@ class NodeSide:
         return dict.fromkeys(chain for chains in found for chain in chains)
 
     def forward_warnings(self) -> list[str]:
-        """Sentences about firewalls that may drop what is forwarded: an accept in our table cannot override them."""
+        """Returns warnings about firewalls that may drop forwarded packets, which orch cannot override."""
         warnings = [
             f"chain {chain.name} of table {_FAMILY_NAMES.get(family, '?')} {table} drops forwarded packets by policy: "
             f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*"
@@ -353,7 +353,7 @@ class NodeSide:
 def _uplink_sysctls(router: Router) -> dict[str, str]:
     name = router.link_name
     wanted = {
-        # The node's own 127.0.0.1:port is routed to the router; the input chain keeps tasks from the way back.
+        # Routes the node's connections to 127.0.0.1:PORT to the router. The input chain blocks the reverse direction.
         f"ipv4/conf/{name}/route_localnet": "1",
         f"ipv4/conf/{name}/rp_filter": "0",
     }
@@ -363,27 +363,27 @@ def _uplink_sysctls(router: Router) -> dict[str, str]:
 
 
 def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
-    """The node's end in each family, and its prefix length."""
+    """Returns the address and prefix length of the node's end in each family."""
     return [(router.uplink.node_address(family), router.uplink.prefix_length(family)) for family in router.families]
 
 
 def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
-    """Of IPv6, where neighbours are not asked for."""
+    """Returns the router's static IPv6 neighbour entry, which replaces neighbour discovery."""
     wanted = rt.Neighbour(index, router.uplink.router_address(IPV6), router.uplink.router_mac)
     return [wanted] if router.has_ipv6 else []
 
 
 def _uplink_routes(router: Router, index: int) -> list[rt.Route]:
-    """What IPv6 has in place of route_localnet: ::1 is at this link too, for answers to the node's own [::1]:port."""
+    """Returns a local route for ::1 on the uplink, so that [::1]:PORT works. IPv6 has no route_localnet."""
     wanted = rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL)
     return [wanted] if router.has_ipv6 else []
 
 
 def forward_ipv6() -> bool:
-    """Forward IPv6 on this host; returns whether it did not.
+    """Enables IPv6 forwarding on the host. Returns whether it was disabled.
 
-    A host that forwards stops to listen to router advertisements, and forgets the default route that it has from them,
-    unless its links are told to go on (accept_ra 2).
+    A forwarding host ignores router advertisements and drops the default route learned from them, unless accept_ra is
+    2.
     """
     if netns.read_sysctl("ipv6/conf/all/forwarding") == "1":
         return False

@@ -1,7 +1,7 @@
-"""Published ports and the node's own programs: neither takes a port from the other.
+"""Prevents conflicts between published ports and programs on the host.
 
-The kernel passes the packets of a published port on whoever listens there: to publish port 22 would lock everybody out.
-So a port is published where a socket of ours can be bound to it, and that socket keeps other programs from it.
+NAT redirects a published port even if a program listens on it, so publishing port 22 would lock users out. A port is
+therefore published only after a socket has been bound to it. That socket also keeps other programs off the port.
 """
 
 # pathlib is not loaded in this small process
@@ -21,31 +21,31 @@ from orch_network.addresses import IPV4, IPV6, Family, format_address
 PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING = "0A"
-#: The proxy listens at ports that we have published.
+#: Identifies the proxy's command line. Its listeners do not count as conflicts.
 _OURS = b"orch_network.proxy.main"
 
 
 class PortClaims:
-    """The sockets that hold published ports, and the ports that others have."""
+    """The sockets that reserve published ports, and the ports that could not be reserved."""
 
     def __init__(self) -> None:
         self._held: dict[PortKey, list[socket.socket]] = {}
-        #: Ports that programs of the node have, with what is known of the program.
+        #: Ports that are in use on the host, each with a description of the program.
         self.refused: dict[PortKey, str] = {}
 
     def take(self, key: PortKey, families: Collection[Family]) -> bool:
-        """Hold a port, if it is not held; False while a program of the node has it."""
+        """Reserves a port unless it is already reserved. Returns False if a host program is using it."""
         held = self._held.get(key)
         if held is not None:
             if key[0] or {each.family for each in held} == {each.number for each in families}:
                 return True
-            # The port leads to a network of other families now: the proxy may need the rest.
+            # The port moved to a network with different families. The proxy may need the one that is released.
             self.release(key)
         holder = ""
         try:
             self._held[key] = bind_everywhere(key, families)
         except OSError as failure:
-            # An address that this node does not have, or no room for a socket, is nobody else's claim.
+            # Other errors, such as a non-local address or too many open files, are not conflicts.
             if failure.errno == errno.EADDRINUSE:
                 holder = self.refused.get(key) or holder_of(key[1], key[2])
         if holder:
@@ -55,10 +55,10 @@ class PortClaims:
         return not holder
 
     def try_out(self, key: PortKey) -> str:
-        """Who has a port: empty when it could be published, or is.
+        """Returns the program that uses a port, or "" if the port is free or already published.
 
         Raises:
-            OSError: the node does not have the address.
+            OSError: The node does not have the address.
         """
         if any(held[1:] == key[1:] for held in self._held):
             return ""
@@ -73,22 +73,24 @@ class PortClaims:
         return ""
 
     def release(self, key: PortKey) -> None:
-        """Let go of a port."""
+        """Releases a port."""
         self.refused.pop(key, None)
         for held in self._held.pop(key, ()):
             held.close()
 
     def keep(self, keys: Iterable[PortKey]) -> None:
-        """Let go of all ports but these."""
+        """Releases all ports except the given ones."""
         for key in {*self._held, *self.refused} - set(keys):
             self.release(key)
 
 
 def bind_everywhere(key: PortKey, families: Collection[Family]) -> list[socket.socket]:
-    """Sockets bound to a port, at one address or at all of some families; none for protocols without sockets of ours.
+    """Binds a TCP or UDP port on its host address, or on the wildcard address of each family.
+
+    Returns no sockets for other protocols.
 
     Raises:
-        OSError: EADDRINUSE if somebody has the port, EADDRNOTAVAIL if the node does not have the address.
+        OSError: The port is in use (EADDRINUSE), or the node does not have the address (EADDRNOTAVAIL).
     """
     host_ip, protocol, number = key
     if protocol not in _KINDS:
@@ -111,30 +113,30 @@ def _bind(sock: socket.socket, host: str, number: int) -> None:
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
     if sock.type == socket.SOCK_STREAM:
-        # Connections of a server that has ended linger for a minute, and hold its port no longer.
+        # Ignore the TIME_WAIT connections of a server that has exited.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind((host, number))
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
 
 def holder_of(protocol: str, number: int) -> str:
-    """The program that has a port, as "nginx (pid 812)"; empty when it is one of ours."""
+    """Describes the program that uses a port, as in "nginx (pid 812)". Returns "" if it is part of orch."""
     inodes = set(_sockets_at(protocol, number))
     for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError):  # it may have ended meanwhile
+        with contextlib.suppress(OSError):  # the process may have exited
             if not inodes.isdisjoint(_open_files(pid)):
                 return _name_of(pid)
-    return "a program that cannot be seen from here"
+    return "an unknown program"
 
 
 def _open_files(pid: str) -> Iterable[str]:
     for fd in os.listdir(f"/proc/{pid}/fd"):
-        with contextlib.suppress(OSError):  # it may have been closed meanwhile
+        with contextlib.suppress(OSError):  # the descriptor may have been closed
             yield os.readlink(f"/proc/{pid}/fd/{fd}")
 
 
 def _sockets_at(protocol: str, number: int) -> Iterable[str]:
-    """The sockets of a port, as /proc names them."""
+    """Yields the sockets bound to a port, in the format of the links in /proc/PID/fd."""
     for table in (protocol, f"{protocol}6"):
         try:
             with open(f"/proc/net/{table}", encoding="ascii") as file:

@@ -11,7 +11,7 @@ from orch_network.protocol import PublishedPort
 
 
 def check_port(port: PublishedPort, others: Iterable[PublishedPort], router: Router) -> None:
-    """Refuse a port whose tasks are not in its network, or that has another meaning there already."""
+    """Rejects a port that has endpoints outside its network, or a different target on another host address."""
     for address in port.endpoints:
         if router.side(parse_address(address, "endpoint")) is None:
             raise InvalidRequest(f"port {describe(port)}: endpoint {address} is not in {router.subnets}")
@@ -23,18 +23,19 @@ def check_port(port: PublishedPort, others: Iterable[PublishedPort], router: Rou
         )
         if same and (other.target, other.service_id) != (port.target, port.service_id):
             raise Conflict(
-                f"port {describe(port)} leads to {port.service_id}:{port.target}, and on another address of the "
-                f"node to {other.service_id}:{other.target}: within one network a port has one meaning, use another"
+                f"port {describe(port)} targets {port.service_id}:{port.target}, but on another host address "
+                f"it targets {other.service_id}:{other.target}; a port can have only one target per network, "
+                "so use another port"
             )
 
 
 def ports_of_network(ports: Iterable[PublishedPort], network_id: str) -> dict[tuple[str, int], PublishedPort]:
-    """The ports that lead into a network, by (protocol, published)."""
+    """Returns a network's published ports by (protocol, published)."""
     return {(port.protocol, port.published): port for port in ports if port.network_id == network_id}
 
 
 def describe(port: PublishedPort) -> str:
-    """A port as people write it: 192.0.2.1:8080/tcp."""
+    """Formats a port for messages, as in 192.0.2.1:8080/tcp."""
     address = f"{port.host_ip}:" if port.host_ip else ""
     if ":" in port.host_ip:
         address = f"[{port.host_ip}]:"
@@ -42,5 +43,5 @@ def describe(port: PublishedPort) -> str:
 
 
 def port_file(port: PublishedPort) -> str:
-    """The name under which it is stored."""
+    """Returns the port's key in the store."""
     return f"{port.host_ip or 'any'}+{port.protocol}+{port.published}"

@@ -1,4 +1,4 @@
-"""The published ports of the node: wanted, on disk, in its tables, in the routers that they lead to, at the proxy."""
+"""Applies changes of published ports to the store, the host's tables, the routers and the proxy."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ _KIND: Final = "port"
 
 
 class Publishing:
-    """See the module.
+    """The node's published ports.
 
     Args:
-        store: the wanted state on disk.
-        node: links and tables of the node.
-        proxy: takes the connections of ports that ask for it.
-        routers: by network id; the engine's own, which changes.
-        find_router: gives a wanted network's router, or raises NotFound.
-        forget_flows: called after a change that may have removed backends.
+        store: The desired state on disk.
+        node: The host's links and tables.
+        proxy: Configures the proxy for the ports that need it.
+        routers: A live view of the routers by network ID.
+        find_router: Returns a network's router, or raises UnknownObject.
+        forget_flows: Called after a change that may have removed backends.
     """
 
     def __init__(
@@ -48,37 +48,37 @@ class Publishing:
         self._forget_flows = forget_flows
 
     def of_network(self, network_id: str) -> dict[tuple[str, int], PublishedPort]:
-        """The ports that lead into a network, by (protocol, published)."""
+        """Returns a network's published ports by (protocol, published)."""
         return ports_of_network(self.ports.values(), network_id)
 
     def load(self) -> None:
-        """After a start: read what is wanted from disk; ``restore`` is for when the routers know it."""
+        """Loads the ports from disk at startup. Call ``restore`` after the routers have been restored."""
         for port in self._store.load(_KIND, read_port):
             if port.network_id in self._routers:
                 self.ports[port.key] = port
 
     def restore(self) -> None:
-        """Have the node want what was loaded; a reconciliation does the rest, and tells the proxy."""
+        """Passes the loaded ports to the host. The next reconciliation applies them and configures the proxy."""
         self._node.expect(self.ports.values(), self._routers)
 
     def claim_again(self) -> list[tuple[str, str]]:
-        """Publish what programs of the node have given up; returns (kind, what was wrong)."""
+        """Publishes ports that host programs have released. Returns the repairs as (kind, detail)."""
         found = self._node.claim_again(self.ports.values(), self._routers)
         self._order_proxy()
         return found
 
     def remove_all(self) -> None:
-        """Have the proxy end; node and routers are taken down as a whole."""
+        """Clears the ports and stops the proxy. The caller removes the host's tables and the routers."""
         self.ports.clear()
         self._proxy.remove()
 
     def _order_proxy(self) -> None:
-        """Have the proxy listen for all ports that need it, but for those that a program of the node has."""
+        """Configures the proxy for all ports that need it, except those that a host program is using."""
         taken = self._node.claims.refused
         self._proxy.want([port for key, port in self.ports.items() if key not in taken], self._routers)
 
     def set_all(self, ports: tuple[PublishedPort, ...]) -> None:
-        """Replace all published ports of the node."""
+        """Replaces all published ports."""
         if ports and len(ports) == len(self.ports) and {port.key: port for port in ports} == self.ports:
             return  # The agent repeats the complete state periodically.
         wanted: dict[tuple[str, str, int], PublishedPort] = {}
@@ -88,7 +88,7 @@ class Publishing:
             check_port(port, same_number, self._router(port.network_id))
             same_number.append(port)
             if wanted.setdefault(port.key, port) != port:
-                raise Conflict(f"port {describe(port)} is published twice: by {wanted[port.key].service_id} as well")
+                raise Conflict(f"port {describe(port)} is published twice; {wanted[port.key].service_id} also uses it")
         for key in self.ports.keys() - wanted.keys():
             self._store.remove(_KIND, port_file(self.ports[key]))
         for key, port in wanted.items():
@@ -102,17 +102,19 @@ class Publishing:
         self._forget_flows()
 
     def keep(self, keys: tuple[tuple[str, str, int], ...]) -> None:
-        """Close all published ports except these."""
+        """Closes all published ports except the given ones."""
         for key in self.ports.keys() - set(keys):
             self.remove(*key)
 
     def put(self, port: PublishedPort) -> None:
-        """Add or replace one published port."""
+        """Adds or replaces a published port."""
         present = self.ports.get(port.key)
         if present == port:
             return
         if present is None and len(self.ports) >= limits.MAX_PORTS:
-            raise NetworkLimitExceeded(f"this node publishes {limits.MAX_PORTS} ports, the limit: remove some first")
+            raise NetworkLimitExceeded(
+                f"this node has reached its limit of {limits.MAX_PORTS} published ports; remove some first"
+            )
         check_port(port, [other for key, other in self.ports.items() if key != port.key], self._router(port.network_id))
         self._store.save(_KIND, port_file(port), port)
         self.ports[port.key] = port
@@ -121,18 +123,18 @@ class Publishing:
             self._node.unpublish_one(present)
         router.put_port(port)
         self._node.publish_one(port, router)
-        # Changes of the tasks alone, which are many, are the balancer's: nobody else needs to hear of them.
+        # Most updates only change endpoints, which does not affect the proxy.
         if present is None or _way_in(present) != _way_in(port):
             self._order_proxy()
         if present is not None and present.network_id != port.network_id:
-            self._withdraw(present)  # last: until the node leads elsewhere, clients come by it
+            self._withdraw(present)  # last, because clients use the old router until the host is updated
         self._forget_flows()
 
     def _is_the_proxys(self, port: PublishedPort) -> bool:
         return is_the_proxys(port, self._routers[port.network_id].families)
 
     def remove(self, host_ip: str, protocol: str, published: int) -> None:
-        """Close one published port; one that is closed is fine."""
+        """Closes a published port if it is open."""
         port = self.ports.get((host_ip, protocol, published))
         if port is None:
             return
@@ -146,12 +148,12 @@ class Publishing:
         self._forget_flows()
 
     def _withdraw(self, port: PublishedPort) -> None:
-        """Take a port out of its router unless another address of the node still leads to it."""
+        """Removes a port from its router, unless it is still published on another host address."""
         key = (port.protocol, port.published)
         if key not in self.of_network(port.network_id):
             self._routers[port.network_id].remove_port(key)
 
 
 def _way_in(port: PublishedPort) -> tuple[int, str]:
-    """What decides who takes a port's connections, and where they go next."""
+    """Returns the settings of a port that affect the proxy."""
     return port.proxy_protocol, port.network_id

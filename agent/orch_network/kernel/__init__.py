@@ -1,1 +1,1 @@
-"""The seam to the kernel: namespaces, rtnetlink, nftables, conntrack. Everything above it is free of byte layouts."""
+"""Bindings for namespaces, rtnetlink, nftables and conntrack, which hide the kernel's binary formats."""

@@ -1,4 +1,4 @@
-"""Connection tracking entries over netlink: find the flows of an address, forget them.
+"""Lists and deletes connection tracking entries over netlink.
 
 Source: linux/netfilter/nfnetlink_conntrack.h.
 """
@@ -27,7 +27,7 @@ _UDP = bytes((17,))
 
 @dataclass(frozen=True, slots=True)
 class Direction:
-    """One direction of a flow; ports are empty where the protocol has none."""
+    """One direction of a flow. The ports are empty if the protocol has none."""
 
     source: bytes
     destination: bytes
@@ -37,7 +37,7 @@ class Direction:
 
     @classmethod
     def read(cls, data: bytes, family: Family) -> Direction:
-        """From a tuple as the kernel writes it."""
+        """Parses a conntrack tuple."""
         parts = parse_attributes(data)
         address, protocol = parse_attributes(parts.get(_TUPLE_IP, b"")), parse_attributes(parts.get(_TUPLE_PROTO, b""))
         return cls(
@@ -49,7 +49,7 @@ class Direction:
         )
 
     def opposite(self, family: Family) -> bytes:
-        """The tuple of the other direction, for a request."""
+        """Encodes the tuple of the opposite direction."""
         address = attribute(_IP_SOURCE[family], self.destination) + attribute(_IP_DESTINATION[family], self.source)
         protocol = attribute(_PROTO_NUMBER, self.protocol)
         protocol += attribute(_PROTO_SOURCE, self.destination_port) + attribute(_PROTO_DESTINATION, self.source_port)
@@ -58,10 +58,10 @@ class Direction:
 
 @dataclass(slots=True)
 class Forgotten:
-    """What ``forget_flows`` has deleted: how many entries, and the flows of ``gone`` addresses among them."""
+    """The number of entries that ``flush_flows`` deleted, and the flows of released addresses among them."""
 
     count: int = 0
-    #: How many entries it has left for the sake of an answer on its way.
+    #: The number of entries that were kept because a reply is in flight.
     spared: int = 0
     directions: list[Direction] = field(default_factory=list)
 
@@ -71,7 +71,7 @@ def _list(netlink: NetlinkSocket, family: Family) -> list[bytes]:
 
 
 def tracked_addresses(netlink: NetlinkSocket, family: Family) -> set[bytes]:
-    """Who has asked or answered in any tracked flow."""
+    """Returns the client and server addresses of all tracked flows."""
     entries = (parse_attributes(body, 4) for body in _list(netlink, family))
     return {Direction.read(entry.get(each, b""), family).source for entry in entries for each in _DIRECTIONS}
 
@@ -84,31 +84,30 @@ def forget_flows(
     *,
     spare_unanswered: bool = False,
 ) -> Forgotten:
-    """Delete the entries of flows that would lead nowhere for ever; the next packet is balanced anew.
+    """Deletes the entries of stale flows, so that their next packet is balanced again.
 
     Args:
-        netlink: a NETLINK_NETFILTER socket of the namespace in question.
-        family: of the addresses.
-        backends: those that run and are not to be chosen again. Their connections go on; flows of UDP have no end that
-            one could wait for, and what has had no answer yet gets one from another backend.
-        gone: those that nobody has any longer. A client that still holds a connection to one is told by another
-            backend, at its next packet, that there is no such connection; else it would wait for a quarter of an hour.
-        spare_unanswered: leave flows of UDP whose last datagram has no answer yet, which would not find back without
-            the entry.
+        netlink: A NETLINK_NETFILTER socket in the namespace.
+        family: The address family.
+        backends: Running tasks that were removed from the load balancer. Established connections continue. UDP flows,
+            which never close, and unanswered flows move to another backend.
+        gone: Addresses that no task has any more. A connected client gets a reset from another backend on its next
+            packet instead of waiting 15 minutes for a timeout.
+        spare_unanswered: Whether to keep UDP flows that are waiting for a reply, which would otherwise be lost.
     """
     header = struct.pack(">BBH", family.number, 0, 0)
     wanted = tuple({*backends, *gone})
     found = Forgotten()
     doomed: list[Request] = []
     for body in _list(netlink, family):
-        # Most entries are of others, and to read one takes long.
+        # Parsing is slow, and most entries are unrelated.
         if not any(address in body for address in wanted):
             continue
         entry = parse_attributes(body, 4)
         there, back = (Direction.read(entry.get(each, b""), family) for each in _DIRECTIONS)
         is_gone = back.source in gone or there.source in gone
         answered = int.from_bytes(entry.get(_STATUS, b""), "big") & _SEEN_REPLY
-        # What was sent to the backend itself, by another node or by its address, has no other way to go.
+        # A flow that is addressed directly to the backend, by a task or another node, cannot be rebalanced.
         is_balanced = back.source in backends and there.destination != back.source
         if is_gone or (is_balanced and (there.protocol == _UDP or not answered)):
             if spare_unanswered and answered and not is_gone and _waits_for_answer(entry):
@@ -123,7 +122,7 @@ def forget_flows(
 
 
 def forget_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
-    """Delete the entries without NAT and without a reply whose original direction ``matches``."""
+    """Deletes the entries without NAT and without a reply whose original direction ``matches``."""
     header = struct.pack(">BBH", family.number, 0, 0)
     entries = (parse_attributes(body, 4) for body in _list(netlink, family))
     netlink.execute(
@@ -137,7 +136,7 @@ def forget_untranslated(netlink: NetlinkSocket, family: Family, matches: Callabl
 
 
 def _waits_for_answer(entry: dict[int, bytes]) -> bool:
-    """Whether fewer packets came back than went there, as far as the kernel counts them."""
+    """Returns whether the kernel has counted fewer reply packets than request packets."""
     there, back = (
         int.from_bytes(parse_attributes(entry.get(each, b"")).get(_PACKETS, b""), "big")
         for each in (_COUNTERS_ORIG, _COUNTERS_REPLY)
@@ -146,10 +145,10 @@ def _waits_for_answer(entry: dict[int, bytes]) -> bool:
 
 
 def forget_opposites(netlink: NetlinkSocket, family: Family, directions: Collection[Direction], through: bytes) -> None:
-    """In the namespace on the other side of the address ``through``, delete the entries of the same flows.
+    """Deletes the entries of the same flows in the namespace at the other end of an uplink.
 
-    What leaves one namespace by that address comes into the other by it: there it is the opposite direction of the
-    answer, and of the question where somebody called in.
+    ``through`` is the router's uplink address. Reversing a tuple that is addressed to it identifies the host's entry,
+    for both inbound and outbound connections.
     """
     header = struct.pack(">BBH", family.number, 0, 0)
     netlink.execute(
@@ -163,4 +162,4 @@ def forget_opposites(netlink: NetlinkSocket, family: Family, directions: Collect
 
 def _deletion(header: bytes, flow: bytes, number: bytes = b"") -> Request:
     selector = header + flow + (attribute(_ID, number) if number else b"")
-    return Request("forget a tracked connection", _DELETE, 0, selector, frozenset({errno.ENOENT}))
+    return Request("delete a tracked connection", _DELETE, 0, selector, frozenset({errno.ENOENT}))

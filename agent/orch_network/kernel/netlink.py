@@ -1,7 +1,9 @@
-"""Netlink sockets: framing, attributes, batches of requests with one acknowledgement each, dumps.
+"""Netlink sockets: framing, attributes, batched requests and dumps.
 
-Source of the layouts: linux/netlink.h. The kernel handles a netlink request inside the sender's ``sendmsg``, so
-its answers are in the receive queue when the call returns: reading never waits, a missing answer is an error.
+The kernel handles a request during ``sendmsg``, so the response is queued by the time the call returns. Reads never
+block, and a missing response is an error.
+
+Source: linux/netlink.h.
 """
 
 from __future__ import annotations
@@ -42,36 +44,36 @@ _NESTED = 0x8000
 _TYPE_MASK = 0x3FFF
 
 _BUFFER_BYTES = 4 << 20
-#: One for all sockets of this single-threaded process; the kernel fills at most 32 KiB per dump datagram.
+#: Shared by all sockets of this single-threaded process. A dump datagram has at most 32 KiB.
 _receive_buffer = bytearray(64 << 10)
-#: An acknowledgement occupies about 800 bytes of receive buffer: this keeps far below its size.
+#: Each acknowledgement takes about 800 bytes of the receive buffer, so this many cannot overflow it.
 _REQUESTS_PER_SEND = 128
 _DUMP_TRIES = 5
 _PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
 
 
 def attribute(kind: int, payload: bytes) -> bytes:
-    """One attribute, padded to four bytes. ``struct.error`` above 65,531 bytes: callers split before."""
+    """Encodes an attribute, padded to four bytes. Raises ``struct.error`` if the payload exceeds 65,531 bytes."""
     return _ATTRIBUTE.pack(len(payload) + 4, kind) + payload + _PADDING[len(payload) & 3]
 
 
 def nested(kind: int, *children: bytes) -> bytes:
-    """An attribute that holds attributes."""
+    """Encodes a nested attribute."""
     return attribute(kind | _NESTED, b"".join(children))
 
 
 def text(kind: int, value: str) -> bytes:
-    """A string attribute with its terminating zero."""
+    """Encodes a NUL-terminated string attribute."""
     return attribute(kind, value.encode() + b"\0")
 
 
 def parse_attributes(payload: bytes, offset: int = 0) -> dict[int, bytes]:
-    """Attributes by type, flags removed; of a repeated type the last one. A torn tail is ignored."""
+    """Returns attributes by type, without flags. The last duplicate wins, and a truncated tail is ignored."""
     return dict(iterate_attributes(payload, offset))
 
 
 def iterate_attributes(payload: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
-    """All attributes in order, with repetitions."""
+    """Yields all attributes in order, including duplicates."""
     end = len(payload)
     while offset + 4 <= end:
         length, kind = _ATTRIBUTE.unpack_from(payload, offset)
@@ -85,7 +87,7 @@ def iterate_attributes(payload: bytes, offset: int = 0) -> Iterator[tuple[int, b
 class Request:
     """One message to the kernel."""
 
-    #: The request in words, for the error.
+    #: A description for error messages.
     what: str
     #: nlmsg_type.
     kind: int
@@ -93,12 +95,12 @@ class Request:
     flags: int
     #: Family header and attributes.
     body: bytes
-    #: Errnos that count as done (EEXIST of an idempotent add, ESRCH of a removal).
+    #: Error numbers that count as success, such as EEXIST when adding or ESRCH when deleting.
     tolerated: frozenset[int] = field(default=frozenset())
 
 
 class NetlinkSocket:
-    """A netlink socket of the namespace that was current when it was made."""
+    """A netlink socket, tied to the namespace in which it was created."""
 
     def __init__(self, protocol: int) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
@@ -113,18 +115,18 @@ class NetlinkSocket:
             raise KernelError("open a netlink socket", failure.errno or errno.EIO) from failure
 
     def close(self) -> None:
-        """Release the socket and with it its hold on the namespace."""
+        """Closes the socket, releasing its reference to the namespace."""
         self._socket.close()
 
     def frame(self, request: Request, *, acknowledge: bool = True) -> tuple[int, bytes]:
-        """Give ``request`` the next sequence number; returns that and the bytes."""
+        """Encodes a request. Returns its sequence number and its bytes."""
         self._sequence = (self._sequence + 1) & 0x7FFFFFFF
         flags = request.flags | NLM_F_REQUEST | (NLM_F_ACK if acknowledge else 0)
         header = _HEADER.pack(16 + len(request.body), request.kind, flags, self._sequence, 0)
         return self._sequence, header + request.body + _PADDING[len(request.body) & 3]
 
     def execute(self, requests: Sequence[Request]) -> None:
-        """Carry out requests in order; all are tried, the first that failed is raised."""
+        """Executes all requests in order, and then raises the first error, if any."""
         failure: KernelError | None = None
         for start in range(0, len(requests), _REQUESTS_PER_SEND):
             chunk = requests[start : start + _REQUESTS_PER_SEND]
@@ -140,14 +142,14 @@ class NetlinkSocket:
             raise failure
 
     def send(self, data: bytes, what: str) -> None:
-        """Hand bytes to the kernel."""
+        """Sends encoded messages to the kernel."""
         try:
             self._socket.send(data)
         except OSError as failure:
             raise KernelError(what, failure.errno or errno.EIO) from failure
 
     def read_acknowledgements(self, what: str) -> list[tuple[int, int, str]]:
-        """The acknowledgements of one datagram as (sequence, errno or 0, extended message)."""
+        """Returns the acknowledgements in one datagram as (sequence, errno or 0, extended message)."""
         return [
             (sequence, *_acknowledgement(flags, body))
             for kind, flags, sequence, body in self._receive(what)
@@ -155,7 +157,7 @@ class NetlinkSocket:
         ]
 
     def drain(self) -> None:
-        """Throw away whatever is queued (answers of a request that was given up)."""
+        """Discards queued responses to abandoned requests."""
         try:
             while True:
                 self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
@@ -166,7 +168,7 @@ class NetlinkSocket:
         try:
             size = self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
         except BlockingIOError as failure:
-            raise KernelError(what, errno.ENODATA, reason="the kernel did not answer") from failure
+            raise KernelError(what, errno.ENODATA, reason="the kernel did not respond") from failure
         except OSError as failure:
             raise KernelError(what, failure.errno or errno.EIO) from failure
         messages = []
@@ -180,7 +182,7 @@ class NetlinkSocket:
         return messages
 
     def ask(self, request: Request) -> list[bytes]:
-        """The bodies of the answer to a request that is answered by one message, or by a few."""
+        """Sends a request whose response fits into one datagram, and returns the message bodies."""
         wanted, data = self.frame(request, acknowledge=False)
         self.send(data, request.what)
         found = []
@@ -193,7 +195,7 @@ class NetlinkSocket:
         return found
 
     def dump(self, request: Request) -> list[bytes]:
-        """The bodies of all objects that ``request`` lists; repeated when the table changed meanwhile."""
+        """Returns the message bodies of a dump. Retries if the table changes during the dump."""
         for _ in range(_DUMP_TRIES):
             bodies, interrupted = self._dump_once(request)
             if not interrupted:

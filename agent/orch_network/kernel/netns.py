@@ -1,7 +1,7 @@
-"""Network namespaces: make, enter and leave, keep by bind mount.
+"""Creates, enters and bind-mounts network namespaces.
 
-Only for a single-threaded process: entering a namespace affects the calling thread, and sockets keep
-the namespace in which they were opened.
+Use this module only in a single-threaded process. Entering a namespace affects the calling thread, and sockets stay in
+the namespace where they were opened.
 """
 
 # pathlib is not loaded in this small process
@@ -25,19 +25,19 @@ _SELF = "/proc/thread-self/ns/net"
 
 
 class Namespaces:
-    """The process's way into other network namespaces and back to its own ("home")."""
+    """Context managers that enter a network namespace and return to the original ("home") one."""
 
     def __init__(self) -> None:
         self.home_fd = os.open(_SELF, os.O_RDONLY | os.O_CLOEXEC)
         self._nsfs_device = os.fstat(self.home_fd).st_dev
 
     def close(self) -> None:
-        """Release the reference to the home namespace."""
+        """Releases the reference to the home namespace."""
         os.close(self.home_fd)
 
     @contextlib.contextmanager
     def inside(self, namespace_fd: int) -> Iterator[None]:
-        """Run the body in another namespace. Not coming home ends the process: nothing after it would be right."""
+        """Runs the block in another namespace. The process exits if it cannot switch back."""
         setns(namespace_fd, CLONE_NEWNET)
         try:
             yield
@@ -46,7 +46,10 @@ class Namespaces:
 
     @contextlib.contextmanager
     def inside_new(self) -> Iterator[int]:
-        """Make a namespace and run the body in it; yields its fd, which the caller owns (closed if the body fails)."""
+        """Runs the block in a new namespace and yields its descriptor.
+
+        The caller owns the descriptor, unless the block raises.
+        """
         unshare(CLONE_NEWNET)
         namespace_fd = -1
         try:
@@ -60,7 +63,7 @@ class Namespaces:
             self._go_home()
 
     def open_socket(self, path: str, family: int, kind: int) -> socket.socket:
-        """A socket of the namespace mounted at ``path``; OSError as for any socket."""
+        """Opens a socket in the namespace mounted at ``path``, or raises OSError."""
         namespace_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with self.inside(namespace_fd):
@@ -76,7 +79,7 @@ class Namespaces:
             os._exit(70)
 
     def is_namespace(self, path: str) -> bool:
-        """Whether a namespace is mounted at ``path``."""
+        """Returns whether a namespace is mounted at ``path``."""
         try:
             return os.stat(path).st_dev == self._nsfs_device
         except FileNotFoundError:
@@ -84,7 +87,7 @@ class Namespaces:
 
 
 def open_namespace(path: str) -> int:
-    """Open the namespace mounted at ``path``; the caller owns the fd."""
+    """Opens the namespace mounted at ``path``. The caller owns the descriptor."""
     try:
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as failure:
@@ -92,7 +95,7 @@ def open_namespace(path: str) -> int:
 
 
 def namespace_of_socket(sock: socket.socket) -> int:
-    """An fd of the namespace in which ``sock`` was opened (ioctl SIOCGSKNS); the caller owns it."""
+    """Opens the namespace of a socket with SIOCGSKNS. The caller owns the descriptor."""
     try:
         return fcntl.ioctl(sock.fileno(), _SIOCGSKNS)
     except OSError as failure:
@@ -100,13 +103,13 @@ def namespace_of_socket(sock: socket.socket) -> int:
 
 
 def keep(namespace_fd: int, path: str) -> None:
-    """Bind-mount a namespace at ``path`` so that it outlives this process."""
+    """Bind-mounts a namespace at ``path``, so that it outlives this process."""
     os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o444))
     mounts.mount(f"/proc/self/fd/{namespace_fd}", path, "", mounts.MS_BIND)
 
 
 def release(path: str) -> None:
-    """Undo ``keep``, however often it was done; a path that is not there is fine."""
+    """Removes all mounts at ``path`` and deletes the file, if it exists."""
     while True:
         try:
             mounts.unmount(path, mounts.MNT_DETACH | mounts.UMOUNT_NOFOLLOW)
@@ -122,7 +125,7 @@ def release(path: str) -> None:
 
 @cache
 def in_user_namespace() -> bool:
-    """Whether root here is somebody else outside: the kernel then refuses some things that only root may do."""
+    """Returns whether the process is in a user namespace, where the kernel denies root some operations."""
     try:
         with open("/proc/self/uid_map", encoding="ascii") as file:
             return file.read().split() != ["0", "0", str(0xFFFFFFFF)]
@@ -131,7 +134,7 @@ def in_user_namespace() -> bool:
 
 
 def write_sysctl(name: str, value: str) -> None:
-    """Set ``net.…`` of the current namespace, e.g. ``ipv4/ip_forward``."""
+    """Sets a ``net`` sysctl such as ``ipv4/ip_forward`` in the current namespace."""
     path = f"/proc/sys/net/{name}"
     try:
         with open(path, "w", encoding="ascii") as file:
@@ -141,7 +144,7 @@ def write_sysctl(name: str, value: str) -> None:
 
 
 def read_sysctl(name: str) -> str:
-    """Read ``net.…`` of the current namespace; the empty string if this kernel has no such setting."""
+    """Returns a ``net`` sysctl of the current namespace, or "" if the kernel does not have it."""
     try:
         with open(f"/proc/sys/net/{name}", encoding="ascii") as file:
             return file.read().strip()

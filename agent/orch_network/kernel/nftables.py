@@ -1,7 +1,8 @@
-"""nftables over netlink: atomic batches that change tables, and dumps that read them.
+"""Reads and atomically changes nftables tables over netlink.
 
-Source: linux/netfilter/nf_tables.h, linux/netfilter/nfnetlink.h. What is changed or read is of one
-address family (tables ``ip`` or ``ip6``), unless it is said otherwise.
+Operations apply to one address family (``ip`` or ``ip6``) unless stated otherwise.
+
+Source: linux/netfilter/nf_tables.h, linux/netfilter/nfnetlink.h.
 """
 
 from __future__ import annotations
@@ -57,16 +58,16 @@ HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT, HOOK_POSTROUTING = range
 PRIORITY_RAW, PRIORITY_MANGLE, PRIORITY_DSTNAT, PRIORITY_FILTER, PRIORITY_SRCNAT = -300, -150, -100, 0, 100
 _SET_IS_MAP = 8
 _ATTRIBUTE_HEADER = 4
-#: Keeps each list attribute far below the 65,535 bytes that its length field can say.
+#: Keeps each list attribute well below the maximum length of 65,535 bytes.
 _ELEMENTS_PER_MESSAGE = 512
 
-#: The numbers that the nft program gives to data types; the kernel only stores them for it.
+#: The data type numbers of the nft tool. The kernel stores them but does not interpret them.
 TYPE_IPV4_ADDR, TYPE_IPV6_ADDR, TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK = 7, 8, 12, 13, 19
 
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """A chain; a base chain if ``hook`` is not None."""
+    """An nftables chain. It is a base chain if ``hook`` is set."""
 
     name: str
     kind: str = ""
@@ -85,14 +86,14 @@ class ElementSet:
 
 @dataclass(frozen=True, slots=True)
 class NftRule:
-    """A rule: its expressions and a tag that the kernel keeps with it, by which we know it again."""
+    """A rule's expressions, and a tag that the kernel stores with it so that orch can recognise it."""
 
     expressions: bytes
     tag: bytes
 
 
 def concatenated_type(types: Sequence[int]) -> int:
-    """The nft program's number of a concatenation: six bits per field."""
+    """Returns the nft type number of a concatenation, which uses six bits per field."""
     number = 0
     for kind in types:
         number = number << 6 | kind
@@ -112,7 +113,7 @@ def _body(family: int, *attributes: bytes) -> bytes:
 
 
 class NftBatch:
-    """Changes that the kernel makes all together or not at all."""
+    """A list of changes that the kernel applies atomically."""
 
     def __init__(self, what: str, family: Family = IPV4) -> None:
         self.what = what
@@ -123,15 +124,15 @@ class NftBatch:
         self.requests.append(Request(self.what, kind, flags, body))
 
     def add_table(self, table: str) -> None:
-        """Make the table unless it is there."""
+        """Creates a table unless it exists."""
         self._add(_NEWTABLE, NLM_F_CREATE, _body(self._family, text(1, table)))
 
     def delete_table(self, table: str) -> None:
-        """Remove the table with all that is in it; it must exist."""
+        """Deletes an existing table and its contents."""
         self._add(_DELTABLE, 0, _body(self._family, text(1, table)))
 
     def add_chain(self, table: str, chain: Chain) -> None:
-        """Make the chain unless it is there."""
+        """Creates a chain unless it exists."""
         parts = [text(1, table), text(3, chain.name)]
         if chain.hook is not None:
             priority = attribute(2, struct.pack(">i", chain.priority))
@@ -139,20 +140,20 @@ class NftBatch:
         self._add(_NEWCHAIN, NLM_F_CREATE, _body(self._family, *parts))
 
     def delete_chain(self, table: str, chain: str) -> None:
-        """Remove an empty chain; it must exist."""
+        """Deletes an existing, empty chain."""
         self._add(_DELCHAIN, 0, _body(self._family, text(1, table), text(3, chain)))
 
     def flush_chain(self, table: str, chain: str) -> None:
-        """Remove all rules of a chain, which must exist."""
+        """Deletes all rules of an existing chain."""
         self._add(_DELRULE, 0, _body(self._family, text(1, table), text(2, chain)))
 
     def add_rule(self, table: str, chain: str, rule: NftRule) -> None:
-        """Append a rule."""
+        """Appends a rule."""
         parts = (text(1, table), text(2, chain), nested(4, rule.expressions), attribute(7, rule.tag))
         self._add(_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, _body(self._family, *parts))
 
     def add_set(self, table: str, element_set: ElementSet, set_id: int) -> None:
-        """Make a set or map unless it is there. ``set_id`` is unique in the batch."""
+        """Creates a set or map unless it exists. ``set_id`` must be unique within the batch."""
         keys, data = element_set.key_types, element_set.data_types
         parts = [text(1, table), text(2, element_set.name), _u32(3, _SET_IS_MAP if data else 0)]
         parts += [_u32(4, concatenated_type(keys)), _u32(5, _size_bytes(keys))]
@@ -162,7 +163,7 @@ class NftBatch:
         self._add(_NEWSET, NLM_F_CREATE, _body(self._family, *parts))
 
     def add_elements(self, table: str, name: str, elements: Mapping[bytes, bytes]) -> None:
-        """Add elements (key: data, empty for a set); none of the keys may be there."""
+        """Adds elements whose keys do not exist yet. For a plain set, the values are empty."""
         encoded = []
         for key, data in elements.items():
             head, middle = _element_frame(len(key), len(data))
@@ -170,7 +171,7 @@ class NftBatch:
         self._elements(_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, table, name, encoded)
 
     def delete_elements(self, table: str, name: str, keys: Iterable[bytes]) -> None:
-        """Remove elements; all must be there."""
+        """Deletes elements, all of which must exist."""
         self._elements(_DELSETELEM, 0, table, name, [_element_frame(len(key), 0)[0] + key for key in keys])
 
     def _elements(self, kind: int, flags: int, table: str, name: str, encoded: list[bytes]) -> None:
@@ -181,7 +182,7 @@ class NftBatch:
 
 @lru_cache(maxsize=64)
 def _element_frame(key_bytes: int, data_bytes: int) -> tuple[bytes, bytes]:
-    """What stands before an element's key, and between key and data: the same for all elements of a set."""
+    """Returns the headers before an element's key and before its data, which are constant within a set."""
     whole = nested(1, _value(1, bytes(key_bytes)), _value(2, bytes(data_bytes)) if data_bytes else b"")
     ahead = 3 * _ATTRIBUTE_HEADER
     return whole[:ahead], whole[ahead + key_bytes : len(whole) - data_bytes]
@@ -193,7 +194,7 @@ def _value(kind: int, value: bytes) -> bytes:
 
 @dataclass(slots=True)
 class _Generation:
-    """The kernel counts the changes of a namespace's packet filter: by all, as far as we know, and by us."""
+    """The expected ruleset generation of a namespace, and counts of orch's successful and failed commits."""
 
     expected: int | None = None
     ours: int = 0
@@ -201,7 +202,7 @@ class _Generation:
 
 
 class Nftables:
-    """One family's tables of the namespace in which this object was made."""
+    """The tables of one address family, in the namespace where this object was created."""
 
     def __init__(
         self, family: Family = IPV4, netlink: NetlinkSocket | None = None, generation: _Generation | None = None
@@ -211,17 +212,17 @@ class Nftables:
         self._generation = generation or _Generation()
 
     def of(self, family: Family) -> Nftables:
-        """The tables of another family of the same namespace, over the same socket."""
+        """Returns a view of another family's tables that shares this socket."""
         return Nftables(family, self.netlink, self._generation)
 
     def is_as_left(self) -> bool:
-        """Whether nobody but us has changed anything since all was ``examined``, and no change of ours failed."""
+        """Returns whether only orch has changed the ruleset since the last full repair, and no commit has failed."""
         expected = self._generation.expected
         return expected is not None and expected == self._read_generation()
 
     @contextlib.contextmanager
     def examined(self) -> Iterator[None]:
-        """The body makes everything of this namespace what is wanted: what others change from then on is noticed."""
+        """Wraps a full repair of the namespace, after which ``is_in_sync`` detects changes by other programs."""
         generation = self._generation
         generation.expected = None
         before, ours, failures = self._read_generation(), generation.ours, generation.failures
@@ -230,26 +231,26 @@ class Nftables:
             generation.expected = before + generation.ours - ours
 
     def distrust(self) -> None:
-        """Something else is wanted from now on, so that everything must be examined again."""
+        """Forces a full repair. Call it when the desired rules change."""
         self._generation.expected = None
 
     def _read_generation(self) -> int:
-        (body,) = self.netlink.ask(Request("read the generation of nftables", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
+        (body,) = self.netlink.ask(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
         return int.from_bytes(parse_attributes(body, 4)[1], "big")
 
     def batch(self, what: str) -> NftBatch:
-        """An empty batch for tables of this family."""
+        """Returns an empty batch for this family."""
         return NftBatch(what, self.family)
 
     def close(self) -> None:
-        """Release the socket."""
+        """Closes the socket."""
         self.netlink.close()
 
     def commit(self, batch: NftBatch) -> None:
-        """Carry out a batch.
+        """Commits a batch.
 
-        The last request asks for an acknowledgement (kernels before 6.10 give none for the end of a batch);
-        errors of others come unasked. No answer at all is an error.
+        Only the last request asks for an acknowledgement, because kernels before 6.10 do not acknowledge the end of a
+        batch. The kernel reports errors in other requests regardless. A missing response is an error.
         """
         if not batch.requests:
             return
@@ -285,19 +286,22 @@ class Nftables:
                     raise KernelError(what, number, reason=detail)
                 acknowledged = acknowledged or sequence == last_sequence
 
-    # ---- readings --------------------------------------------------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------------------------------
     def tables(self) -> list[str]:
-        """Names of the tables of this family."""
+        """Returns the names of this family's tables."""
         bodies = self.netlink.dump(Request("list nftables tables", _GETTABLE, 0, _body(self.family.number)))
         return [_text(parse_attributes(body, 4).get(1, b"")) for body in bodies]
 
     def chains(self, table: str) -> dict[str, Chain]:
-        """The chains of a table by name."""
+        """Returns the chains of a table by name."""
         own = (self.family.number, table)
         return {chain.name: chain for family, name, chain, _ in self.all_chains() if (family, name) == own}
 
     def all_chains(self) -> list[tuple[int, str, Chain, int]]:
-        """All chains of this family and of inet as (family, table, chain, policy; 1 accepts, 0 drops)."""
+        """Returns the chains of this family and inet as (family, table, chain, policy).
+
+        Policy 1 is accept, and 0 is drop.
+        """
         found = []
         for family in (self.family.number, NFPROTO_INET):
             request = Request("list nftables chains", _GETCHAIN, 0, _body(family))
@@ -315,7 +319,7 @@ class Nftables:
         return found
 
     def rule_tags(self, table: str) -> dict[str, list[bytes]]:
-        """The tags of all rules of a table, chain by chain, in order; empty for rules of others."""
+        """Returns the rule tags of each chain, in order. Untagged rules yield empty bytes."""
         body = _body(self.family.number, text(1, table))
         tags: dict[str, list[bytes]] = {}
         request = Request(f"list rules of table {table}", _GETRULE, 0, body, frozenset({errno.ENOENT}))
@@ -326,7 +330,7 @@ class Nftables:
         return tags
 
     def sets(self, table: str) -> set[str]:
-        """The names of the sets and maps of a table."""
+        """Returns the names of a table's sets and maps."""
         request = Request(
             f"list sets of table {table}",
             _GETSET,
@@ -338,7 +342,7 @@ class Nftables:
         return {_text(attributes.get(2, b"")) for attributes in found if _text(attributes.get(1, b"")) == table}
 
     def elements(self, table: str, name: str) -> dict[bytes, bytes]:
-        """The elements of a set or map; empty if it does not exist."""
+        """Returns the elements of a set or map. A missing set counts as empty."""
         request = Request(
             f"list elements of {name}",
             _GETSETELEM,
@@ -353,7 +357,7 @@ class Nftables:
 
 
 def _read_elements(payload: bytes) -> Iterable[tuple[bytes, bytes]]:
-    """Keys and data of a list of elements. As there are many, and all alike, they are cut out by their places."""
+    """Parses a list of elements into (key, data) pairs, with a fast path for elements of equal size."""
     if not payload:
         return ()
     length = int.from_bytes(payload[:2], sys.byteorder)

@@ -1,7 +1,9 @@
-"""Expressions of nftables rules, as the kernel's rule machine has them.
+"""Encodes expressions for the nftables virtual machine.
 
-Source: linux/netfilter/nf_tables.h. A rule is a list of expressions over registers. Registers are counted here in
-32-bit words (``NFT_REG32_00`` = 8 …), so that concatenated keys are consecutive words.
+A rule is a list of expressions that operate on registers. This module uses the 32-bit registers (``NFT_REG32_00`` = 8
+and up), so concatenated keys occupy consecutive registers.
+
+Source: linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -39,32 +41,32 @@ def _expression(name: str, *attributes: bytes) -> bytes:
 
 
 def source_address(family: Family, register: int) -> bytes:
-    """Load ``ip saddr`` or ``ip6 saddr``, which fills four registers."""
+    """Loads ``ip saddr`` or ``ip6 saddr``. An IPv6 address fills four registers."""
     return _payload(register, _PAYLOAD_NETWORK, 12 if family is IPV4 else 8, family.size_bytes)
 
 
 def destination_address(family: Family, register: int) -> bytes:
-    """Load ``ip daddr`` or ``ip6 daddr``, which fills four registers."""
+    """Loads ``ip daddr`` or ``ip6 daddr``. An IPv6 address fills four registers."""
     return _payload(register, _PAYLOAD_NETWORK, 16 if family is IPV4 else 24, family.size_bytes)
 
 
 def destination_port(register: int) -> bytes:
-    """Load ``th dport``."""
+    """Loads ``th dport``."""
     return _payload(register, _PAYLOAD_TRANSPORT, 2, 2)
 
 
 def source_port(register: int) -> bytes:
-    """Load ``th sport``."""
+    """Loads ``th sport``."""
     return _payload(register, _PAYLOAD_TRANSPORT, 0, 2)
 
 
 def set_destination_port(protocol: int, register: int) -> bytes:
-    """``udp dport set`` or ``tcp dport set`` from a register; the packet's checksum follows."""
+    """Sets the TCP or UDP destination port from a register and updates the checksum."""
     return _set_port(protocol, 2, register)
 
 
 def set_source_port(protocol: int, register: int) -> bytes:
-    """``udp sport set`` or ``tcp sport set`` from a register; the packet's checksum follows."""
+    """Sets the TCP or UDP source port from a register and updates the checksum."""
     return _set_port(protocol, 0, register)
 
 
@@ -79,64 +81,64 @@ def _payload(register: int, base: int, offset: int, length: int) -> bytes:
 
 
 def layer4_protocol(register: int) -> bytes:
-    """Load ``meta l4proto``."""
+    """Loads ``meta l4proto``."""
     return _expression("meta", _u32(2, 16), _u32(1, register))
 
 
 def input_link_name(register: int) -> bytes:
-    """Load ``iifname`` (16 bytes)."""
+    """Loads ``iifname`` (16 bytes)."""
     return _expression("meta", _u32(2, 6), _u32(1, register))
 
 
 def output_link_name(register: int) -> bytes:
-    """Load ``oifname`` (16 bytes)."""
+    """Loads ``oifname`` (16 bytes)."""
     return _expression("meta", _u32(2, 7), _u32(1, register))
 
 
 def connection_state(register: int) -> bytes:
-    """Load ``ct state``."""
+    """Loads ``ct state``."""
     return _expression("ct", _u32(2, 0), _u32(1, register))
 
 
 def connection_status(register: int) -> bytes:
-    """Load ``ct status``."""
+    """Loads ``ct status``."""
     return _expression("ct", _u32(2, 2), _u32(1, register))
 
 
 def original_destination(family: Family, register: int) -> bytes:
-    """Load ``ct original ip daddr`` or its like of IPv6: where the client sent its first packet to."""
+    """Loads the destination of the flow's first packet: ``ct original ip daddr`` or ``ip6 daddr``."""
     return _expression("ct", _u32(2, 20 if family is IPV4 else 22), _u32(1, register), attribute(3, b"\0"))
 
 
 def is_answer(register: int) -> bytes:
-    """Go on only for packets in the answering direction of their flow: ``ct direction reply``."""
+    """Matches reply packets: ``ct direction reply``."""
     return _expression("ct", _u32(2, 1), _u32(1, register)) + equals(register, b"\1")
 
 
 def set_mark(register: int) -> bytes:
-    """``meta mark set`` from a register."""
+    """Sets ``meta mark`` from a register."""
     return _expression("meta", _u32(2, 3), _u32(3, register))
 
 
 def local_destination(register: int) -> bytes:
-    """Go on only if the destination is an address of this namespace: ``fib daddr type local``."""
+    """Matches packets for a local address: ``fib daddr type local``."""
     load = _expression("fib", _u32(3, 2), _u32(2, 3), _u32(1, register))
     return load + equals(register, struct.pack("=I", _RTN_LOCAL))
 
 
 def has_no_way_back(register: int) -> bytes:
-    """Go on only if the source is not reached by the link that the packet came by: ``fib saddr . iif oif 0``."""
+    """Matches packets whose source is not routed through the incoming link: ``fib saddr . iif oif 0``."""
     load = _expression("fib", _u32(3, 1 | 8), _u32(2, 1), _u32(1, register))
     return load + equals(register, bytes(4))
 
 
 def equals(register: int, value: bytes) -> bytes:
-    """Go on only if the register holds ``value`` (a shorter value compares a prefix)."""
+    """Matches if the register starts with ``value``."""
     return _compare(register, 0, value)
 
 
 def differs(register: int, value: bytes) -> bytes:
-    """Go on only if the register does not hold ``value``."""
+    """Matches if the register does not start with ``value``."""
     return _compare(register, 1, value)
 
 
@@ -145,7 +147,7 @@ def _compare(register: int, operation: int, value: bytes) -> bytes:
 
 
 def masked(register: int, mask: bytes) -> bytes:
-    """Replace the register by itself AND ``mask``."""
+    """Applies a bitwise AND mask to the register."""
     zeros = bytes(len(mask))
     return _expression(
         "bitwise",
@@ -158,57 +160,57 @@ def masked(register: int, mask: bytes) -> bytes:
 
 
 def in_subnet(register: int, network: bytes, prefix_length: int) -> bytes:
-    """Go on only if the address in the register is in the subnet (the register is masked)."""
+    """Matches if the address in the register is in the subnet. This masks the register."""
     bits = 8 * len(network)
     mask = ((1 << bits) - (1 << bits - prefix_length)).to_bytes(len(network), "big")
     return masked(register, mask) + equals(register, network)
 
 
 def is_new_connection(register: int) -> bytes:
-    """Go on only for the first packet of a flow: ``ct state new``."""
+    """Matches packets that start a flow: ``ct state new``."""
     bit = struct.pack("=I", CT_STATE_NEW)
     return connection_state(register) + masked(register, bit) + equals(register, bit)
 
 
 def has_no_connection(register: int) -> bytes:
-    """Match packets that belong to no tracked connection: ``ct state invalid,untracked``."""
+    """Matches packets that belong to no tracked connection: ``ct state invalid,untracked``."""
     tracked = struct.pack("=I", CT_STATE_ESTABLISHED | CT_STATE_RELATED | CT_STATE_NEW)
     return connection_state(register) + masked(register, tracked) + equals(register, bytes(4))
 
 
 def is_untranslated(register: int) -> bytes:
-    """Go on only for flows whose destination was not translated: ``ct status & dnat == 0``."""
+    """Matches flows without destination NAT: ``ct status & dnat == 0``."""
     bit = struct.pack("=I", IPS_DST_NAT)
     return connection_status(register) + masked(register, bit) + equals(register, bytes(4))
 
 
 def random_slot(register: int, slots: int) -> bytes:
-    """Load a random number below ``slots``: ``numgen random mod``."""
+    """Loads a random number below ``slots``: ``numgen random mod``."""
     return _expression("numgen", _u32(1, register), _u32(2, slots), _u32(3, 1), _u32(4, 0))
 
 
 def lookup(set_name: str, key_register: int, data_register: int) -> bytes:
-    """Load the data of the map's element, or stop this rule if the key is not there."""
+    """Loads a value from a map. The rule stops if the key is missing."""
     return _expression("lookup", text(1, set_name), _u32(2, key_register), _u32(3, data_register))
 
 
 def member(set_name: str, key_register: int) -> bytes:
-    """Go on only if the key is in the set."""
+    """Matches if the key is in the set."""
     return _expression("lookup", text(1, set_name), _u32(2, key_register))
 
 
 def immediate(register: int, value: bytes) -> bytes:
-    """Load a constant."""
+    """Loads a constant."""
     return _expression("immediate", _u32(1, register), nested(2, attribute(_DATA_VALUE, value)))
 
 
 def destination_nat(family: Family, address_register: int, port_register: int | None = None) -> bytes:
-    """``dnat to`` the address (and port) in registers; ends the rule."""
+    """Applies ``dnat`` to the address and optional port in the registers, and ends the rule."""
     return _nat(family, 1, address_register, port_register)
 
 
 def source_nat(family: Family, address_register: int) -> bytes:
-    """``snat to`` the address in a register; ends the rule."""
+    """Applies ``snat`` to the address in a register, and ends the rule."""
     return _nat(family, 0, address_register, None)
 
 
@@ -220,17 +222,17 @@ def _nat(family: Family, kind: int, address_register: int, port_register: int | 
 
 
 def masquerade() -> bytes:
-    """``masquerade``: source NAT to the address of the link that the packet leaves by."""
+    """Applies source NAT to the address of the outgoing link: ``masquerade``."""
     return _expression("masq")
 
 
 def drop() -> bytes:
-    """``drop``."""
+    """Drops the packet."""
     return _verdict(NF_DROP)
 
 
 def jump(chain: str) -> bytes:
-    """``jump`` to a chain of the same table."""
+    """Jumps to a chain in the same table."""
     return _verdict(_NFT_JUMP, chain)
 
 
@@ -242,5 +244,5 @@ def _verdict(code: int, chain: str = "") -> bytes:
 
 
 def reject_prohibited(family: Family) -> bytes:
-    """``reject with icmp admin-prohibited``, or ``icmpv6``."""
+    """Rejects the packet with an ICMP or ICMPv6 ``admin-prohibited`` error."""
     return _expression("reject", _u32(1, 0), attribute(2, b"\x0d" if family is IPV4 else b"\x01"))

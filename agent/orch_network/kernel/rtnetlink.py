@@ -1,7 +1,8 @@
-"""Links, addresses, routes, neighbours and routing rules: requests to the kernel and readings from it.
+"""Builds and parses rtnetlink messages for links, addresses, routes, neighbours and routing rules.
 
-Source of the layouts: linux/rtnetlink.h, linux/if_link.h, linux/neighbour.h, linux/fib_rules.h. Addresses are
-``bytes`` whose length, 4 or 16, says their family; what is listed is listed for one family.
+Addresses are 4 or 16 bytes long, which determines their family. A dump covers one family.
+
+Source: linux/rtnetlink.h, linux/if_link.h, linux/neighbour.h, linux/fib_rules.h.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ IFLA_NUM_TX_QUEUES, IFLA_NUM_RX_QUEUES = 31, 32
 IFLA_INFO_KIND, IFLA_INFO_DATA = 1, 2
 VETH_INFO_PEER = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
-#: No search for a duplicate of an IPv6 address, which would keep it from use for a second: orch gives each out once.
+#: Skips duplicate address detection, which blocks an IPv6 address for a second. orch's addresses are unique.
 IFA_F_NODAD = 0x02
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 7, 15
 RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
@@ -44,7 +45,7 @@ RTN_UNICAST, RTN_LOCAL, RTN_UNREACHABLE = 1, 2, 7
 RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 0, 253
 RTNH_F_ONLINK = 4
 RTM_F_CLONED = 0x200
-#: Our mark on routes (a number that linux/rtnetlink.h leaves free), so that reconciliation touches no one else's.
+#: An unassigned protocol number that marks orch's routes. Reconciliation ignores all other routes.
 RTPROT_ORCH = 111
 NDA_DST, NDA_LLADDR = 1, 2
 NUD_PERMANENT = 0x80
@@ -72,9 +73,10 @@ class LinkEnd:
 
 
 def create_veth(near: LinkEnd, far: LinkEnd, mtu: int) -> Request:
-    """A veth pair, the near end up, the far end made directly in its namespace (down: a peer cannot be opened sooner).
+    """Builds a request for a veth pair whose far end is created directly in its namespace.
 
-    One queue each: queues are allocated per possible CPU otherwise, which costs time and memory per task.
+    Only the near end is up, because the kernel cannot bring up a peer during creation. Each end has one queue. The
+    default of one per possible CPU costs time and memory for every task.
     """
     queues = attribute(IFLA_NUM_TX_QUEUES, _U32.pack(1)) + attribute(IFLA_NUM_RX_QUEUES, _U32.pack(1))
     far_parts = [_IFINFO.pack(AF_UNSPEC, 0, far.index, 0, 0), _link_attributes(far, mtu), queues]
@@ -96,12 +98,12 @@ def _link_attributes(end: LinkEnd, mtu: int) -> bytes:
 
 
 def set_link_up(index: int, name: str) -> Request:
-    """Bring a link up."""
+    """Builds a request that brings a link up."""
     return Request(f"bring up {name}", RTM_NEWLINK, 0, _IFINFO.pack(AF_UNSPEC, 0, index, IFF_UP, IFF_UP))
 
 
 def activate_link(index: int, name: str) -> Request:
-    """Apply a pending carrier change now; the link drops packets until then.
+    """Builds a request that applies a pending carrier change. The link drops packets until then.
 
     Since Linux 6.8, reading a link has this effect. Older kernels apply the change a moment later.
     """
@@ -109,38 +111,38 @@ def activate_link(index: int, name: str) -> Request:
 
 
 def set_link_mac(index: int, name: str, mac: bytes) -> Request:
-    """Change a link's MAC; the kernel forgets the neighbours behind it."""
+    """Builds a request that changes a link's MAC, which also flushes its neighbours."""
     body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + attribute(IFLA_ADDRESS, mac)
     return Request(f"set the MAC of {name}", RTM_NEWLINK, 0, body)
 
 
 def set_link_alias(index: int, name: str, alias: str) -> Request:
-    """Give a link a description that ``ip link`` shows; at most 255 bytes."""
+    """Builds a request that sets a link's alias, a description of up to 255 bytes that ``ip link`` shows."""
     body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + text(IFLA_IFALIAS, alias)
     return Request(f"set the alias of {name}", RTM_NEWLINK, 0, body)
 
 
 def set_link_mtu(index: int, name: str, mtu: int) -> Request:
-    """Change a link's MTU in bytes."""
+    """Builds a request that sets a link's MTU in bytes."""
     body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + attribute(IFLA_MTU, _U32.pack(mtu))
     return Request(f"set MTU {mtu} of {name}", RTM_NEWLINK, 0, body)
 
 
 def delete_link(name: str) -> Request:
-    """Remove a link; one that is gone is fine."""
+    """Builds a request that deletes a link if it exists."""
     body = _IFINFO.pack(AF_UNSPEC, 0, 0, 0, 0) + text(IFLA_IFNAME, name)
     return Request(f"delete link {name}", RTM_DELLINK, 0, body, GONE)
 
 
 def add_address(index: int, address: bytes, prefix_length: int) -> Request:
-    """Give a link an address."""
+    """Builds a request that adds an address to a link."""
     what = f"add address {format_address(address)}/{prefix_length} to link {index}"
     body = _address_body(index, address, prefix_length)
     return Request(what, RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, body, _THERE)
 
 
 def delete_address(index: int, address: bytes, prefix_length: int) -> Request:
-    """Take an address from a link; one that is gone is fine."""
+    """Builds a request that deletes an address if it exists."""
     what = f"delete address {format_address(address)}/{prefix_length} of link {index}"
     return Request(what, RTM_DELADDR, 0, _address_body(index, address, prefix_length), GONE)
 
@@ -154,7 +156,7 @@ def _address_body(index: int, address: bytes, prefix_length: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A route. ``gateway`` empty: directly reachable over the link; ``link`` 0: none (unreachable)."""
+    """A route. ``gateway`` is empty for an on-link route, and ``link`` is 0 for an unreachable route."""
 
     destination: bytes
     prefix_length: int
@@ -165,23 +167,23 @@ class Route:
     kind: int = RTN_UNICAST
 
     def describe(self) -> str:
-        """The route in the words of ``ip route``."""
+        """Formats the route like ``ip route``."""
         target = f"{format_address(self.destination)}/{self.prefix_length}"
         return f"{target} via {format_address(self.gateway)}" if self.gateway else target
 
 
 def replace_route(route: Route) -> Request:
-    """Add a route, or replace the one to the same destination."""
+    """Builds a request that adds or replaces the route to a destination."""
     return Request(f"set route {route.describe()}", RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, _route_body(route))
 
 
 def add_route(route: Route) -> Request:
-    """Add a route beside those to the same destination over other links; one that is there is fine."""
+    """Builds a request that adds a missing route, keeping routes to the same destination on other links."""
     return Request(f"add route {route.describe()}", RTM_NEWROUTE, NLM_F_CREATE, _route_body(route), _THERE)
 
 
 def delete_route(route: Route) -> Request:
-    """Remove a route; one that is gone is fine."""
+    """Builds a request that deletes a route if it exists."""
     return Request(f"delete route {route.describe()}", RTM_DELROUTE, 0, _route_body(route), GONE)
 
 
@@ -201,7 +203,7 @@ def _route_body(route: Route) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Neighbour:
-    """A permanent neighbour entry: address on a link, and its MAC."""
+    """A permanent neighbour entry, which maps an address on a link to a MAC."""
 
     link: int
     address: bytes
@@ -209,7 +211,7 @@ class Neighbour:
 
 
 def replace_neighbour(neighbour: Neighbour) -> Request:
-    """Add or replace a permanent neighbour entry."""
+    """Builds a request that adds or replaces a permanent neighbour entry."""
     body = _NEIGHBOUR.pack(family_of(neighbour.address).number, neighbour.link, NUD_PERMANENT, 0, 0)
     body += attribute(NDA_DST, neighbour.address) + attribute(NDA_LLADDR, neighbour.mac)
     return Request(
@@ -218,7 +220,7 @@ def replace_neighbour(neighbour: Neighbour) -> Request:
 
 
 def delete_neighbour(neighbour: Neighbour) -> Request:
-    """Remove a neighbour entry; one that is gone is fine."""
+    """Builds a request that deletes a neighbour entry if it exists."""
     body = _NEIGHBOUR.pack(family_of(neighbour.address).number, neighbour.link, 0, 0, 0) + attribute(
         NDA_DST, neighbour.address
     )
@@ -227,7 +229,7 @@ def delete_neighbour(neighbour: Neighbour) -> Request:
 
 @dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """A routing rule: look into ``table`` (if from ``source``, if marked); ``only_specific``: not its default route."""
+    """A rule that selects a routing table, optionally by source or mark. ``only_specific`` skips default routes."""
 
     priority: int
     table: int
@@ -237,7 +239,7 @@ class RoutingRule:
 
 
 def add_rule(family: Family, rule: RoutingRule) -> Request:
-    """Add a routing rule; one that is there is fine."""
+    """Builds a request that adds a routing rule unless it exists."""
     body = _ROUTE.pack(family.number, 0, family.bits if rule.source else 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0)
     body += attribute(FRA_PRIORITY, _U32.pack(rule.priority)) + attribute(FRA_TABLE, _U32.pack(rule.table))
     body += attribute(FRA_SRC, rule.source) if rule.source else b""
@@ -246,10 +248,10 @@ def add_rule(family: Family, rule: RoutingRule) -> Request:
     return Request(f"add routing rule {rule.priority}", RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, body, _THERE)
 
 
-# ---- readings ------------------------------------------------------------------------------------------------------
+# ---- queries -------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
 class Link:
-    """What the kernel says about a link."""
+    """A link as reported by the kernel."""
 
     index: int
     name: str
@@ -260,12 +262,12 @@ class Link:
 
 
 def list_links() -> Request:
-    """Dump of all links; read each body with ``read_link``."""
+    """Builds a dump request for all links. Parse the results with ``read_link``."""
     return Request("list links", RTM_GETLINK, 0, _IFINFO.pack(AF_UNSPEC, 0, 0, 0, 0))
 
 
 def read_link(body: bytes) -> Link:
-    """One body of ``list_links``."""
+    """Parses a link message."""
     _family, _kind, index, flags, _change = _IFINFO.unpack_from(body)
     attributes = parse_attributes(body, _IFINFO.size)
     name = attributes.get(IFLA_IFNAME, b"").rstrip(b"\0").decode()
@@ -275,24 +277,24 @@ def read_link(body: bytes) -> Link:
 
 
 def links_by_name(link: NetlinkSocket) -> dict[str, Link]:
-    """All links of the socket's namespace."""
+    """Returns all links in the socket's namespace."""
     return {each.name: each for each in map(read_link, link.dump(list_links()))}
 
 
 def list_addresses(family: Family = IPV4) -> Request:
-    """Dump of one family's addresses; read each body with ``read_address``."""
+    """Builds a dump request for a family's addresses. Parse the results with ``read_address``."""
     return Request("list addresses", RTM_GETADDR, 0, _IFADDR.pack(family.number, 0, 0, 0, 0))
 
 
 def read_address(body: bytes) -> tuple[int, bytes, int]:
-    """One body of ``list_addresses``: (link index, address, prefix length)."""
+    """Parses an address message into (link index, address, prefix length)."""
     _family, prefix_length, _flags, _scope, index = _IFADDR.unpack_from(body)
     attributes = parse_attributes(body, _IFADDR.size)
     return index, attributes.get(IFA_LOCAL, attributes.get(IFA_ADDRESS, b"")), prefix_length
 
 
 def list_routes(family: Family = IPV4) -> Request:
-    """Dump of one family's routes; read each body with ``read_route``."""
+    """Builds a dump request for a family's routes. Parse the results with ``read_route``."""
     return Request("list routes", RTM_GETROUTE, 0, _ROUTE.pack(family.number, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
@@ -305,7 +307,7 @@ def read_destination(body: bytes) -> tuple[bytes, int] | None:
 
 
 def read_route(body: bytes) -> Route | None:
-    """One body of ``list_routes``; None for a route that is not ours."""
+    """Parses a route message. Returns None if orch did not create the route."""
     family, prefix_length, _src, _tos, table, protocol, _scope, kind, _flags = _ROUTE.unpack_from(body)
     if protocol != RTPROT_ORCH:
         return None
@@ -326,12 +328,12 @@ def read_route(body: bytes) -> Route | None:
 
 
 def list_neighbours(family: Family = IPV4) -> Request:
-    """Dump of one family's neighbours; read each body with ``read_neighbour``."""
+    """Builds a dump request for a family's neighbours. Parse the results with ``read_neighbour``."""
     return Request("list neighbours", RTM_GETNEIGH, 0, _NEIGHBOUR.pack(family.number, 0, 0, 0, 0))
 
 
 def read_neighbour(body: bytes) -> Neighbour | None:
-    """One body of ``list_neighbours``; None for an entry that is not permanent."""
+    """Parses a neighbour message. Returns None unless the entry is permanent."""
     _family, link, state, _flags, _kind = _NEIGHBOUR.unpack_from(body)
     if not state & NUD_PERMANENT:
         return None
@@ -340,11 +342,11 @@ def read_neighbour(body: bytes) -> Neighbour | None:
 
 
 def list_rules(family: Family = IPV4) -> Request:
-    """Dump of one family's routing rules; read each body with ``read_rule_priority``."""
+    """Builds a dump request for a family's routing rules. Parse the results with ``read_rule_priority``."""
     return Request("list routing rules", RTM_GETRULE, 0, _ROUTE.pack(family.number, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
 def read_rule_priority(body: bytes) -> int:
-    """The priority of one body of ``list_rules``."""
+    """Returns the priority from a routing rule message."""
     (priority,) = _U32.unpack(parse_attributes(body, _ROUTE.size).get(FRA_PRIORITY, b"\0\0\0\0"))
     return int(priority)

@@ -1,6 +1,6 @@
-"""Links that stand on another link: macvlan, ipvlan and VLAN interfaces; and whether the kernel knows a kind of link.
+"""Creates macvlan, ipvlan and VLAN links on a parent link, and detects kernel support for them.
 
-Source of the layouts: linux/if_link.h (IFLA_MACVLAN_*, IFLA_IPVLAN_*, IFLA_VLAN_*).
+Source: linux/if_link.h (IFLA_MACVLAN_*, IFLA_IPVLAN_*, IFLA_VLAN_*).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _U32, _U16 = struct.Struct("=I"), struct.Struct("=H")
 
 @dataclass(frozen=True, slots=True)
 class Sublink:
-    """A link to be made on the link number ``parent``, in the namespace ``netns_fd``. ``mac`` is macvlan's alone."""
+    """A child of the link with index ``parent``, in the namespace ``netns_fd``. Only macvlan uses ``mac``."""
 
     kind: str
     mode: str
@@ -46,7 +46,7 @@ class Sublink:
 
 
 def create(wanted: Sublink) -> Request:
-    """A macvlan or ipvlan link, down."""
+    """Builds a request for a macvlan or ipvlan link, which is initially down."""
     if wanted.kind == "macvlan":
         mode = attribute(_MODE, _U32.pack(MACVLAN_MODES[wanted.mode]))
         address = attribute(rt.IFLA_ADDRESS, wanted.mac)
@@ -66,7 +66,7 @@ def create(wanted: Sublink) -> Request:
 
 
 def create_vlan(name: str, parent: int, vlan: int, alias: str) -> list[Request]:
-    """A VLAN interface, up; the alias, which a link cannot be made with, tells whose it is."""
+    """Builds the requests for a VLAN interface that is up. The alias marks its owner and needs a second request."""
     body = (
         _IFINFO.pack(rt.AF_UNSPEC, 0, 0, rt.IFF_UP, rt.IFF_UP)
         + text(rt.IFLA_IFNAME, name)
@@ -85,18 +85,19 @@ def create_vlan(name: str, parent: int, vlan: int, alias: str) -> list[Request]:
 
 
 def has_master(body: bytes) -> bool:
-    """Whether the link of one body of ``list_links`` is a bridge's or bond's: nothing else can stand on it then."""
+    """Returns whether a link message describes a member of a bridge or bond, which cannot be a parent."""
     return _IFLA_MASTER in parse_attributes(body, _IFINFO.size)
 
 
 def knows_kind(link: NetlinkSocket, kind: str) -> bool:
-    """Whether the kernel can make links of a kind; loads its module if there is one. Makes nothing.
+    """Returns whether the kernel supports a link type, loading its module if necessary.
 
-    The kind must be one that stands on another link: asked for without that link, a kernel that knows it says EINVAL.
+    The type must require a parent. The probe omits the parent, so a kernel with support returns EINVAL and creates
+    nothing.
     """
     asked = _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0) + nested(rt.IFLA_LINKINFO, text(rt.IFLA_INFO_KIND, kind))
     try:
-        link.execute([Request(f"ask for links of kind {kind}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, asked)])
+        link.execute([Request(f"probe for link type {kind}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, asked)])
     except KernelError as failure:
         return failure.number not in (errno.EOPNOTSUPP, errno.ENODEV)
     return True

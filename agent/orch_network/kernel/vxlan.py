@@ -1,6 +1,6 @@
-"""VXLAN devices and their forwarding entries: requests to the kernel and readings from it.
+"""Builds and parses netlink messages for unicast VXLAN devices, with learning disabled.
 
-Source of the layouts: linux/if_link.h (IFLA_VXLAN_*), linux/neighbour.h. Unicast alone: no group, no learning.
+Source: linux/if_link.h (IFLA_VXLAN_*), linux/neighbour.h.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _TTL = 64
 
 
 def overhead_bytes(underlay: Family) -> int:
-    """How much larger a packet is on its way to another node: IP, UDP, VXLAN and inner Ethernet header (RFC 7348)."""
+    """Returns the encapsulation overhead: the IP, UDP, VXLAN and inner Ethernet headers (RFC 7348)."""
     return underlay.header_bytes + 8 + 8 + 14
 
 
 @dataclass(frozen=True, slots=True)
 class Vxlan:
-    """What makes a device the one that is wanted: identifier, own address and UDP port of the underlay."""
+    """The settings of a VXLAN device: VNI, local underlay address and UDP port."""
 
     vni: int
     local: bytes
@@ -39,7 +39,7 @@ class Vxlan:
 
 
 def create(name: str, vxlan: Vxlan, mac: bytes, mtu: int, netns_fd: int) -> Request:
-    """A device in another namespace; its UDP socket stays in the namespace of the netlink socket."""
+    """Builds a request for a device in another namespace. Its UDP socket stays in the netlink socket's namespace."""
     data = nested(
         rt.IFLA_INFO_DATA,
         attribute(_IFLA_VXLAN_ID, _U32.pack(vxlan.vni)),
@@ -60,7 +60,7 @@ def create(name: str, vxlan: Vxlan, mac: bytes, mtu: int, netns_fd: int) -> Requ
 
 
 def read(body: bytes) -> Vxlan | None:
-    """What one body of ``list_links`` says of a VXLAN device; None for a link of another kind."""
+    """Returns the VXLAN settings from a link message, or None for other link types."""
     info = parse(parse(body, _IFINFO.size).get(rt.IFLA_LINKINFO, b""))
     if info.get(rt.IFLA_INFO_KIND, b"").rstrip(b"\0") != b"vxlan":
         return None
@@ -72,7 +72,7 @@ def read(body: bytes) -> Vxlan | None:
 
 @dataclass(frozen=True, slots=True)
 class Forwarding:
-    """A permanent forwarding entry: frames for ``mac`` go to the node at ``node`` of the underlay."""
+    """A permanent forwarding (FDB) entry that sends frames for ``mac`` to the underlay address ``node``."""
 
     link: int
     mac: bytes
@@ -80,7 +80,7 @@ class Forwarding:
 
 
 def replace_forwarding(entry: Forwarding) -> Request:
-    """Add or replace a forwarding entry."""
+    """Builds a request that adds or replaces a forwarding entry."""
     body = _NEIGHBOUR.pack(_AF_BRIDGE, entry.link, rt.NUD_PERMANENT | _NUD_NOARP, _NTF_SELF, 0)
     body += attribute(rt.NDA_LLADDR, entry.mac) + attribute(rt.NDA_DST, entry.node)
     what = f"set forwarding to node {format_address(entry.node)}"
@@ -88,19 +88,19 @@ def replace_forwarding(entry: Forwarding) -> Request:
 
 
 def delete_forwarding(entry: Forwarding) -> Request:
-    """Remove a forwarding entry; one that is gone is fine."""
+    """Builds a request that deletes a forwarding entry if it exists."""
     body = _NEIGHBOUR.pack(_AF_BRIDGE, entry.link, 0, _NTF_SELF, 0)
     body += attribute(rt.NDA_LLADDR, entry.mac) + attribute(rt.NDA_DST, entry.node)
     return Request(f"delete forwarding to node {format_address(entry.node)}", rt.RTM_DELNEIGH, 0, body, rt.GONE)
 
 
 def list_forwarding() -> Request:
-    """Dump of all forwarding entries; read each body with ``read_forwarding``."""
+    """Builds a dump request for all forwarding entries. Parse the results with ``read_forwarding``."""
     return Request("list forwarding entries", rt.RTM_GETNEIGH, 0, _NEIGHBOUR.pack(_AF_BRIDGE, 0, 0, 0, 0))
 
 
 def read_forwarding(body: bytes) -> Forwarding | None:
-    """One body of ``list_forwarding``; None for an entry without a node (a bridge's, a link's own multicast)."""
+    """Parses a forwarding entry. Returns None if it has no remote node, like bridge and multicast entries."""
     _family, link, _state, _flags, _kind = _NEIGHBOUR.unpack_from(body)
     attributes = parse(body, _NEIGHBOUR.size)
     node = attributes.get(rt.NDA_DST, b"")

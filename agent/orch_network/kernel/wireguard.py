@@ -1,7 +1,8 @@
-"""WireGuard devices: requests to the kernel and readings from it.
+"""Builds and parses netlink messages for WireGuard devices.
 
-Source of the layouts: linux/wireguard.h, linux/genetlink.h. The private key goes to the kernel once; of what the kernel
-answers, it is passed over.
+The private key is sent to the kernel once and ignored in responses.
+
+Source: linux/wireguard.h, linux/genetlink.h.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _U32, _U16 = struct.Struct("=I"), struct.Struct("=H")
 
 @dataclass(frozen=True, slots=True)
 class WireGuardPeer:
-    """Another node: what it takes, and takes from, at ``address`` is encrypted with ``key``, its public one."""
+    """The underlay address and public key of another node."""
 
     address: bytes
     key: bytes
@@ -53,7 +54,7 @@ class WireGuardPeer:
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """What the kernel says of a device: its public key, its UDP port, its peers, and those that never answered."""
+    """A device's public key, UDP port and peers. ``silent`` holds the peers that have never replied."""
 
     key: bytes
     port: int
@@ -62,16 +63,16 @@ class Device:
 
 
 def overhead_bytes(underlay: Family) -> int:
-    """How much larger a packet gets: IP and UDP header, WireGuard's own header and tag."""
+    """Returns the encapsulation overhead: the IP, UDP and WireGuard headers and the authentication tag."""
     return underlay.header_bytes + 8 + 32
 
 
 def find_family() -> int:
-    """The number of WireGuard's netlink family, whose module is loaded if there is one; 0 where the kernel has none."""
+    """Returns WireGuard's generic netlink family ID, or 0 if it is unsupported. Loads the module if necessary."""
     asked = _GENERIC_HEADER.pack(_GET_FAMILY, 1) + text(_FAMILY_NAME, "wireguard")
     link = NetlinkSocket(NETLINK_GENERIC)
     try:
-        (body,) = link.ask(Request("ask for WireGuard", _CONTROL_FAMILY, 0, asked))
+        (body,) = link.ask(Request("probe for WireGuard", _CONTROL_FAMILY, 0, asked))
     except KernelError as failure:
         if failure.number == errno.ENOENT:
             return 0
@@ -82,7 +83,7 @@ def find_family() -> int:
 
 
 def create(name: str, netns_fd: int) -> Request:
-    """A device in another namespace; what it sends and takes encrypted stays in that of the netlink socket."""
+    """Builds a request for a device in another namespace. Its UDP socket stays in the netlink socket's namespace."""
     body = (
         _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0)
         + text(rt.IFLA_IFNAME, name)
@@ -93,19 +94,19 @@ def create(name: str, netns_fd: int) -> Request:
 
 
 def set_private_key(family: int, name: str, key: bytes) -> Request:
-    """Give a device its identity; the request's words hold nothing of the key."""
-    return _set(family, name, f"give {name} its key", attribute(_PRIVATE_KEY, key))
+    """Builds a request that sets a device's private key. The key never appears in error messages."""
+    return _set(family, name, f"set the private key of {name}", attribute(_PRIVATE_KEY, key))
 
 
 def set_port(family: int, name: str, port: int) -> Request:
-    """Choose the UDP port of a device."""
-    return _set(family, name, f"have {name} listen at {port}/udp", attribute(_LISTEN_PORT, _U16.pack(port)))
+    """Builds a request that sets a device's UDP port."""
+    return _set(family, name, f"set the port of {name} to {port}/udp", attribute(_LISTEN_PORT, _U16.pack(port)))
 
 
 def change_peers(
     family: int, name: str, port: int, added: Collection[WireGuardPeer], removed: Collection[WireGuardPeer]
 ) -> list[Request]:
-    """Add and remove peers, which listen at ``port``; one request each, as a message is limited."""
+    """Builds the requests that add and remove peers listening on ``port``, one per peer to limit message size."""
     gone = [
         nested(0, attribute(_PEER_KEY, peer.key), attribute(_PEER_FLAGS, _U32.pack(_REMOVE_ME))) for peer in removed
     ]
@@ -142,8 +143,8 @@ def _peer(peer: WireGuardPeer, port: int) -> bytes:
 
 
 def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
-    """A device as it is; the kernel hands many peers over in parts."""
-    asked = Request(f"look at {name}", family, 0, _GENERIC_HEADER.pack(_GET_DEVICE, 1) + text(_IFNAME, name))
+    """Reads a device's state. The kernel splits a long peer list across several messages."""
+    asked = Request(f"read device {name}", family, 0, _GENERIC_HEADER.pack(_GET_DEVICE, 1) + text(_IFNAME, name))
     key, port, addresses, silent = b"", 0, dict[bytes, bytes](), set[bytes]()
     for body in link.dump(asked):
         attributes = parse_attributes(body, _GENERIC_HEADER.size)

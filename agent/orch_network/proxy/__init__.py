@@ -1,1 +1,1 @@
-"""The proxy: passes connections on with a PROXY protocol header, for ports whose service asks for it."""
+"""The TCP proxy, which adds PROXY protocol headers and bridges IPv4 and IPv6 for published ports."""

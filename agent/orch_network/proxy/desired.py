@@ -1,7 +1,7 @@
-"""The ports that the proxy listens at, in a file that the network process writes and the proxy reads.
+"""The proxy's port list, a file that the network process writes and the proxy reads.
 
-It takes connections for ports whose service wants to be told who calls, and for those that come by an address family
-which the port's network does not have: the kernel passes packets on, and cannot translate them.
+A port needs the proxy if its service uses the PROXY protocol, or for an address family that its network lacks. The
+kernel cannot translate between families.
 """
 
 # pathlib is not loaded in this small process
@@ -29,7 +29,7 @@ FILE_NAME = "ports.json"
 
 @dataclass(frozen=True, slots=True)
 class ProxiedPort:
-    """A port, the version of the header (0: none), and the router, at whose same port the balancer takes over."""
+    """A proxied port, its header version (0 for none), and the router that receives its connections."""
 
     host_ip: str
     published: int
@@ -38,15 +38,15 @@ class ProxiedPort:
 
     @property
     def name(self) -> str:
-        """What its listening socket is called in the keeper's store."""
+        """The name of the listening socket in the keeper's store."""
         return f"listen+{self.host_ip or 'any'}+{self.published}"
 
 
 def read_ports(folder: str) -> tuple[ProxiedPort, ...]:
-    """What is wanted now; nothing while there is no file.
+    """Returns the configured ports. A missing file counts as empty.
 
     Raises:
-        InvalidRequest: the file holds something else.
+        InvalidRequest: The file is malformed.
     """
     try:
         with open(f"{folder}/{FILE_NAME}", encoding="utf-8") as file:
@@ -77,11 +77,11 @@ def _read_port(value: object, where: str) -> ProxiedPort:
 
 
 def proxied_at(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
-    """The addresses of the node at which the proxy takes a port's connections; "" is every one.
+    """Returns the host addresses on which the proxy listens for a port. An empty string means all addresses.
 
     Args:
-        port: what is published.
-        families: those of its network.
+        port: The published port.
+        families: The address families of its network.
     """
     if port.proxy_protocol:
         return (port.host_ip,)
@@ -94,12 +94,12 @@ def proxied_at(port: PublishedPort, families: Collection[Family]) -> tuple[str, 
 
 
 def is_the_proxys(port: PublishedPort, families: Collection[Family]) -> bool:
-    """Whether the proxy listens just where a port is published, and the kernel has nothing to pass on there."""
+    """Returns whether the proxy handles all addresses of a port, so that it needs no NAT rule."""
     return port.host_ip in proxied_at(port, families)
 
 
 class ProxyOrders:
-    """The network process' side: tells the proxy what it wants, and the keeper whether there is to be a proxy."""
+    """The writer of the proxy's port list. It also tells the keeper whether to run the proxy."""
 
     def __init__(self, folder: str, keeper: FdStore) -> None:
         self._folder = folder
@@ -107,7 +107,7 @@ class ProxyOrders:
         self._told: tuple[ProxiedPort, ...] | None = None
 
     def want(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
-        """Have these ports proxied where they need it, and no others."""
+        """Replaces the port list with those of the given ports that need the proxy."""
         wanted = tuple(
             ProxiedPort(host_ip, port.published, port.proxy_protocol, _router_address(routers[port.network_id]))
             for port in sorted(ports, key=lambda each: each.key)
@@ -127,7 +127,7 @@ class ProxyOrders:
             self._keeper.disable_process(limits.PROXY_WARD)
 
     def remove(self) -> None:
-        """Have no proxy, and leave nothing on disk."""
+        """Stops the proxy and removes its files."""
         self._keeper.disable_process(limits.PROXY_WARD)
         self._told = None
         for name in (FILE_NAME, PROXY_VERSION_FILE):

@@ -1,4 +1,4 @@
-"""Headers of the PROXY protocol, which tell a server who its client is. Pure.
+"""Encodes PROXY protocol headers, which pass the client's address to a server.
 
 Source: the PROXY protocol, versions 1 and 2 (haproxy.org, proxy-protocol.txt).
 """
@@ -16,12 +16,12 @@ Address = tuple[str, int]
 
 
 def header(version: int, client: Address, called: Address) -> bytes:
-    """The first bytes of a connection.
+    """Returns the header to send at the start of a connection.
 
     Args:
-        version: 1 (a line of text) or 2 (binary); 0: nothing is told.
-        client: who calls.
-        called: the address that was called, of the same family.
+        version: 1 for text, 2 for binary, or 0 for no header.
+        client: The client's address.
+        called: The address that the client connected to, in the same family.
     """
     if not version:
         return b""

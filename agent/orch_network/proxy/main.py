@@ -1,8 +1,8 @@
-"""The proxy process: ``python -I -m orch_network.proxy.main FOLDER``.
+"""The proxy process: ``python -I -m orch_network.proxy.main DIRECTORY``.
 
-The keeper runs it while ports ask for it, in the node's network, and keeps its listening sockets: a restart costs the
-connections under way and refuses none. It ends by itself when no port is left and the last connection is over.
-SIGUSR1 makes it hand over to a new process without closing established connections.
+The keeper runs it in the host namespace and holds its listening sockets, so a crash drops established connections but
+refuses no new ones. It exits when it has no ports and no connections left. SIGUSR1 makes it hand over to a new process
+without closing established connections.
 """
 
 # pathlib is not loaded in this small process
@@ -34,7 +34,7 @@ from orch_network.proxy.header import header
 from orch_network.proxy.relay import Pipes, ProxiedConnection
 from orch_network.version import PROXY_VERSION_FILE, installed_version
 
-#: At a time; more wait in the listening sockets' queues.
+#: Concurrent connections. Additional clients wait in the listen backlog.
 MAX_CONNECTIONS: Final = 16_384
 #: Two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6
@@ -45,7 +45,7 @@ _RETRY_S: Final = 2.0
 
 
 class Listener:
-    """A port at which clients are taken."""
+    """A proxied port and its listening socket."""
 
     def __init__(self, port: ProxiedPort, sock: socket.socket) -> None:
         self.port = port
@@ -53,7 +53,7 @@ class Listener:
 
 
 class Proxy:
-    """Listens where it is told to, and passes on who comes."""
+    """A server that accepts connections on the configured ports and relays them."""
 
     def __init__(self, folder: str, keeper: FdStore, loop: Loop) -> None:
         self._folder = folder
@@ -71,7 +71,7 @@ class Proxy:
 
     # ---- ports -----------------------------------------------------------------------------------------------------
     def adopt(self, kept: dict[str, int]) -> None:
-        """Go on with the listening sockets of an earlier process."""
+        """Adopts the listening sockets of the previous process."""
         wanted = self._wanted_ports()
         for name, fd in kept.items():
             sock = socket.socket(fileno=fd)
@@ -90,7 +90,7 @@ class Proxy:
             return {name: listener.port for name, listener in self._listeners.items()}
 
     def update(self) -> None:
-        """Listen at the ports that are wanted now."""
+        """Reloads the port list and opens or closes listeners to match."""
         if self._is_draining:
             if not os.path.exists(f"{self._folder}/{FILE_NAME}"):  # the node has left its cluster
                 self._loop.stop()
@@ -113,7 +113,7 @@ class Proxy:
         self._end_if_idle()
 
     def hand_over(self) -> None:
-        """Exit, so that the keeper starts a successor, and drain the established connections in a child process."""
+        """Exits so that the keeper starts a successor, while a child process drains the established connections."""
         if not self._connections or os.fork():
             os._exit(0)
         os.setsid()
@@ -135,7 +135,7 @@ class Proxy:
         try:
             sock = listening_socket(port.host_ip, port.published)
         except OSError as failure:
-            # An address that this node does not have is another node's.
+            # EADDRNOTAVAIL is expected if the address belongs to another node.
             if port.name not in self._failing and failure.errno != errno.EADDRNOTAVAIL:
                 write_event(
                     ERROR, "proxy.port_not_opened", port=port.published, address=port.host_ip or "any", why=failure
@@ -167,7 +167,7 @@ class Proxy:
                 if failure.errno in (errno.EMFILE, errno.ENFILE):
                     self._pause()
                     return
-                continue  # this client has gone again
+                continue  # the client has already disconnected
             client.setblocking(False)  # noqa: FBT003 -- the standard library's signature
             port = listener.port
             opening = header(port.version, address[:2], client.getsockname()[:2])
@@ -178,7 +178,7 @@ class Proxy:
             self._connections.add(connection)
 
     def _pause(self) -> None:
-        """Take nobody until somebody has gone."""
+        """Stops accepting until a connection closes."""
         self._is_full = True
         for listener in self._listeners.values():
             self._loop.forget(listener.socket.fileno())
@@ -198,7 +198,7 @@ class Proxy:
 
 
 def listening_socket(host_ip: str, port: int) -> socket.socket:
-    """A socket that listens at an address, or at all of both families."""
+    """Listens on an address, or on all IPv4 and IPv6 addresses if ``host_ip`` is empty."""
     if host_ip:
         family = socket.AF_INET6 if ":" in host_ip else socket.AF_INET
         return socket.create_server((host_ip, port), family=family, backlog=_BACKLOG)
@@ -211,7 +211,7 @@ def listening_socket(host_ip: str, port: int) -> socket.socket:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the process; returns its exit code."""
+    """Runs the process and returns its exit code."""
     (folder,) = sys.argv[1:] if arguments is None else arguments
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -238,7 +238,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     loop.watch(changes, look_again)
     if keeper.fileno() >= 0:
-        loop.watch(keeper.fileno(), lambda _events: loop.stop())  # it has died; the next one starts another of us
+        loop.watch(keeper.fileno(), lambda _events: loop.stop())  # the keeper died; its successor starts a new proxy
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
     kept = {name: fds[0] for name, fds in keeper.restore().items() if fds}
     loop.soon(lambda: proxy.adopt(kept))

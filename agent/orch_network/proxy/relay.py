@@ -1,7 +1,7 @@
-"""One connection passed on: two flows of bytes that never enter this process (splice(2)).
+"""Relays a connection with splice(2), so that its data is never copied into this process.
 
-Each flow goes from a socket through a pipe to the other one. A flow holds a pipe only while the receiver is slower than
-the sender, so that an idle connection costs its two sockets.
+In each direction, data moves from one socket through a pipe to the other. A flow holds a pipe only while the receiver
+is slower than the sender, so an idle connection uses just two sockets.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Final
 
 from orch_kernel.loop import Loop
 
-#: Room of a pipe: what is moved by one call. A page of it is used per packet, however small.
+#: The pipe capacity, and the most that one call moves. Every packet takes at least one page of it.
 PIPE_BYTES: Final = 1 << 20
 SPARE_PIPES: Final = 64
-#: Moves of one flow in a row, before others have their turn.
+#: The maximum number of transfers in one flow before other flows are served.
 ROUNDS: Final = 8
-#: Each is balanced anew: one task that has died must not cost a connection.
+#: Each attempt is balanced again, so that one dead task does not fail the connection.
 CONNECT_ATTEMPTS: Final = 4
-#: 15 s until an address that says nothing is given up.
+#: Gives up on an unresponsive address after 15 s.
 SYN_RETRIES: Final = 3
 _F_SETPIPE_SZ: Final = 1031
 _FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
@@ -33,24 +33,24 @@ _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Pipes:
-    """Empty pipes, to be used again."""
+    """A pool of empty pipes."""
 
     def __init__(self) -> None:
         self._spare: list[tuple[int, int]] = []
 
     def take(self) -> tuple[int, int]:
-        """An empty pipe: the end to read from, the end to write to."""
+        """Returns an empty pipe as (read end, write end)."""
         if self._spare:
             return self._spare.pop()
         pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             fcntl.fcntl(pipe[1], _F_SETPIPE_SZ, PIPE_BYTES)
         except OSError:
-            return pipe  # the host bounds pipes: a small one is as right
+            return pipe  # the host limits pipe sizes; a small pipe works too
         return pipe
 
     def give_back(self, pipe: tuple[int, int]) -> None:
-        """Take an empty pipe back."""
+        """Puts an empty pipe back into the pool."""
         if len(self._spare) < SPARE_PIPES:
             self._spare.append(pipe)
         else:
@@ -58,7 +58,7 @@ class Pipes:
 
     @staticmethod
     def throw_away(pipe: tuple[int, int]) -> None:
-        """Close a pipe that may hold something."""
+        """Closes a pipe that may still contain data."""
         os.close(pipe[0])
         os.close(pipe[1])
 
@@ -78,7 +78,7 @@ class Flow:
         self.is_over = False
 
     def move(self) -> bool:
-        """Move what can be moved; True when there may be more, OSError when a side has broken off."""
+        """Transfers the available data. Returns True if there may be more, and raises OSError if a socket fails."""
         for _ in range(ROUNDS):
             if not self._pending and not self._take():
                 return False
@@ -87,11 +87,11 @@ class Flow:
         return True
 
     def _take(self) -> bool:
-        """Fill the pipe; False when nothing is there, or nothing will come any more."""
+        """Fills the pipe. Returns False if no data is available or the stream has ended."""
         if self.is_over:
             return False
         if self._ended:
-            # The other direction goes on: half-closed connections are legal, and used.
+            # Half-close the connection. The other direction stays open.
             self._target.shutdown(socket.SHUT_WR)
             self.is_over = True
             return False
@@ -108,7 +108,7 @@ class Flow:
         return True
 
     def _give(self) -> bool:
-        """Empty the pipe; False when the receiver takes no more now."""
+        """Drains the pipe. Returns False if the receiver would block."""
         assert self._pipe is not None
         try:
             while self._pending:
@@ -124,22 +124,22 @@ class Flow:
         self._pipe = None
 
     def close(self) -> None:
-        """Give up what is on its way."""
+        """Discards any buffered data."""
         if self._pipe is not None:
             self._pipes.throw_away(self._pipe)
             self._pipe = None
 
 
 class ProxiedConnection:
-    """A client, and the server that it is passed on to.
+    """A client connection and its connection to the backend.
 
     Args:
-        client: its socket, not blocking.
-        address: where the server is to be found, as (host, port).
-        header: what the server is told before anything else.
-        loop: tells of events.
-        pipes: shared by all connections.
-        on_end: called once, when both sockets are closed.
+        client: The client's non-blocking socket.
+        address: The backend's (host, port).
+        header: The bytes to send to the backend first.
+        loop: The event loop.
+        pipes: The pool that all connections share.
+        on_end: Called once, after both sockets are closed.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class ProxiedConnection:
         self._server = server
         number = server.connect_ex(self._address)
         if number == errno.ECONNRESET:
-            # Accepted and broken off before the call returned: it was there, and wants no client.
+            # The backend accepted and reset the connection before connect returned. Do not retry.
             self._loop.soon(self.break_off)
             return
         if number not in (0, errno.EINPROGRESS):
@@ -195,7 +195,7 @@ class ProxiedConnection:
             assert self._server is not None
             number = self._server.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if number == errno.ECONNRESET:
-                self.break_off()  # it was there, and wants no client
+                self.break_off()  # the backend accepted and then reset the connection
                 return
             if number or events & select.EPOLLHUP:
                 self._refused()
@@ -203,12 +203,12 @@ class ProxiedConnection:
             try:
                 self._begin(self._server)
             except OSError:
-                self.break_off()  # it has gone in this moment
+                self.break_off()  # the backend has just disconnected
                 return
         self._move()
 
     def _begin(self, server: socket.socket) -> None:
-        server.send(self._header)  # a fresh connection has room for it
+        server.send(self._header)  # always fits into the buffer of a new connection
         for end in (self._client, server):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             end.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -229,7 +229,7 @@ class ProxiedConnection:
             self._loop.soon(self._move)
 
     def break_off(self) -> None:
-        """End the connection as one that has failed: both sides are told by a reset."""
+        """Aborts the connection, sending a reset to both sides."""
         for end in (self._client, self._server):
             if end is not None:
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)

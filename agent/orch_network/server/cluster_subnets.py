@@ -19,7 +19,7 @@ _KIND, _KEY = "subnets", "cluster"
 
 
 class ClusterSubnets:
-    """Keeps the subnets across restarts and passes changes on to the node's routers."""
+    """The cluster's subnets, persisted across restarts and applied to every router."""
 
     def __init__(self, store: WantedStore, routers: Mapping[str, Router]) -> None:
         self._store = store
@@ -27,10 +27,10 @@ class ClusterSubnets:
         self.subnets: frozenset[Subnet] = next(store.load(_KIND, _read_request), frozenset())
 
     def replace(self, request: object) -> None:
-        """Apply a ``subnets_set`` request.
+        """Applies a ``subnets_set`` request.
 
         Raises:
-            InvalidRequest: the request is malformed.
+            InvalidRequest: The request is malformed.
         """
         subnets = _read_request(request)
         if subnets != self.subnets:

@@ -1,4 +1,4 @@
-"""The control socket: one request per packet, one answer each, in order."""
+"""Serves the control socket. Each packet is one request, and responses are sent in order."""
 
 # pathlib is not loaded in this small process
 # ruff: noqa: PTH108
@@ -23,18 +23,18 @@ from orch_network.errors import InvalidRequest, NetworkFailure
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What an operation answers; ``afterwards`` is called once that is sent, before anything else is asked."""
+    """The result of an operation. ``after_send`` runs after it is sent and before the next request is read."""
 
     value: Mapping[str, object]
     afterwards: Callable[[], None] | None = None
 
 
-#: Gets the request without ``seq`` and ``op``; must refuse keys that it does not know.
+#: Receives the request without ``seq`` and ``op``, and must reject unknown keys.
 Operation = Callable[[dict[str, Any]], Answer]
 
 
 def bind_control_socket(path: str) -> socket.socket:
-    """A listening socket at ``path``, for root alone. An old file there is replaced: the caller holds the lock."""
+    """Listens on a root-only socket at ``path``, replacing any old file. The caller must hold the lock."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
@@ -48,7 +48,7 @@ def bind_control_socket(path: str) -> socket.socket:
 
 
 class ControlServer:
-    """Serves the clients of the control socket from the loop."""
+    """The server for the control socket, driven by the event loop."""
 
     def __init__(
         self, loop: Loop, listener: socket.socket, operations: Mapping[str, Operation], counters: Counters
@@ -58,13 +58,13 @@ class ControlServer:
         self._operations = operations
         self._counters = counters
         self._clients: set[socket.socket] = set()
-        # Lazily backed by pages, so a large limit costs nothing until a large message comes.
+        # Pages are allocated on first use, so the buffer is free until a large message arrives.
         self._buffer = mmap.mmap(-1, limits.MAX_MESSAGE_BYTES + 1)
         listener.setblocking(False)  # noqa: FBT003 -- the standard library's signature
         loop.watch(listener.fileno(), self._on_connect)
 
     def close(self) -> None:
-        """Close all connections; what was answered is delivered."""
+        """Closes all connections. Responses that were already sent are still delivered."""
         self._loop.forget(self._listener.fileno())
         self._listener.close()
         for client in list(self._clients):
@@ -112,8 +112,8 @@ class ControlServer:
             self._counters.failed(failure.kind)
             packet = protocol.encode({"seq": seq, "error": {"kind": failure.kind, "message": str(failure)[:4096]}})
         except Exception as failure:
-            # A defect of ours: the client must not wait for ever, and the loop logs and counts it.
-            message = f"{type(failure).__name__}: {failure}; the log of the network process has the place"
+            # This is a bug. Unblock the client, then let the event loop log and count the error.
+            message = f"{type(failure).__name__}: {failure}; see the log of the network process for details"
             self._send(client, protocol.encode({"seq": seq, "error": {"kind": "internal", "message": message}}))
             raise
         self._send(client, packet)
@@ -129,7 +129,9 @@ class ControlServer:
         op = message.pop("op", None)
         operation = self._operations.get(op) if isinstance(op, str) else None
         if operation is None:
-            raise InvalidRequest(f"unknown operation {str(op)[:80]!r}; known are {', '.join(sorted(self._operations))}")
+            raise InvalidRequest(
+                f"unknown operation {str(op)[:80]!r}; use one of {', '.join(sorted(self._operations))}"
+            )
         self._counters.requests[str(op)] = self._counters.requests.get(str(op), 0) + 1
         return operation(message)
 
@@ -137,6 +139,6 @@ class ControlServer:
         try:
             client.send(packet)
         except OSError:
-            # The client is gone, or does not read its answers: it will connect and ask again.
+            # The client has disconnected or is not reading. It will reconnect and retry.
             self._counters.failed("client_lost")
             self._drop(client)

@@ -1,7 +1,7 @@
-"""The node's network as a whole: what is wanted, and the operations that change it.
+"""The node's desired network state and the operations that change it.
 
-Each operation checks first, then writes the wanted state to disk, then changes the kernel. A process killed in between
-finds the wanted state at its next start and repairs the kernel (``reconcile``).
+Each operation validates its input, writes the desired state to disk, and then changes the kernel. If the process is
+killed in between, the next one loads the desired state and repairs the kernel (see ``reconcile``).
 """
 
 # pathlib is not loaded in this small process
@@ -56,7 +56,7 @@ from orch_network.store import WantedStore
 
 _REFILL_AFTER_S = 0.05
 _FORGET_AFTER_S = 0.1
-#: How long the answer to a datagram that was sent to a removed backend is waited for, and how often is looked.
+#: How long to wait for a removed backend's reply to a datagram, and how often to check.
 _ANSWER_S, _LOOK_S = 0.1, 0.005
 
 KIND_NETWORK, KIND_TASK = "network", "task"
@@ -64,36 +64,36 @@ KIND_NETWORK, KIND_TASK = "network", "task"
 
 @dataclass(frozen=True, slots=True)
 class NetworkPaths:
-    """Where things are under ROOT."""
+    """The paths under the root directory."""
 
     root: str
 
     @property
     def wanted(self) -> str:
-        """The folder of the wanted state."""
+        """The directory of the desired state journal."""
         return f"{self.root}/wanted"
 
     @property
     def namespaces(self) -> str:
-        """The folder of mounted namespaces."""
+        """The directory of namespace mounts."""
         return f"{self.root}/netns"
 
     @property
     def encryption(self) -> str:
-        """Where the namespace of encrypted traffic is mounted."""
+        """The mount point of the encryption namespace."""
         return f"{self.namespaces}/encryption"
 
     def router(self, network_id: str) -> str:
-        """Where a network's router is mounted. A task whose id begins like this has another path all the same."""
+        """Returns the mount point of a network's router."""
         return f"{self.namespaces}/net-{network_id}"
 
     def task(self, task_id: str) -> str:
-        """Where a task's namespace is mounted."""
+        """Returns the mount point of a task's namespace."""
         return f"{self.namespaces}/task-{task_id}"
 
 
 class NetworkController:
-    """Wanted state in, kernel state out."""
+    """The owner of the node's networks, tasks, services and published ports."""
 
     def __init__(
         self,
@@ -137,19 +137,19 @@ class NetworkController:
 
     # ---- networks --------------------------------------------------------------------------------------------------
     def network_set(self, network: Network) -> None:
-        """Want a network. Its subnet, gateway, name and isolation cannot change while it exists."""
+        """Creates or updates a network. Its subnet, gateway, name and isolation are immutable."""
         present = self.routers.get(network.id)
         if present is not None:
             if present.network != network and not self._update_network(present, network):
                 subnets = [text for text in (present.network.subnet, present.network.subnet6) if text]
                 raise Conflict(
-                    f"network {network.id} exists with other settings ({', '.join(subnets)}): remove it before you set "
-                    "it anew"
+                    f"network {network.id} already exists with different settings ({', '.join(subnets)}); "
+                    "remove it first"
                 )
             return
         if network.subnet6 and not netns.read_sysctl("ipv6/conf/all/forwarding"):
             raise Conflict(
-                f"network {network.name} has IPv6, and the kernel of this node has not: boot it without ipv6.disable=1"
+                f"network {network.name} needs IPv6, which is disabled on this node; boot it without ipv6.disable=1"
             )
         uplink = free_uplink({router.uplink.index for router in self.routers.values()})
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": uplink.index})
@@ -170,7 +170,7 @@ class NetworkController:
             raise
 
     def _update_network(self, router: Router, network: Network) -> bool:
-        """Take over what may change: overlay settings and added subnets. False if anything else differs."""
+        """Applies new overlay settings and added subnets. Returns False if an immutable setting differs."""
         present = router.network
         carried = {name: getattr(present, name) for name in ("vni", "underlay", "vxlan_port", "mtu", "extra_subnets")}
         if replace(network, **carried) != present:
@@ -189,12 +189,12 @@ class NetworkController:
         return True
 
     def wanted_mtus(self, task: Task) -> dict[str, int]:
-        """The MTU of each link inside a task, by name; a link on a wire keeps that of the wire."""
+        """Returns the MTU of each of a task's links by name. Links on direct networks keep their MTU."""
         routers = zip(self.plan(task), (self.routers[each.network_id] for each in task.networks), strict=True)
         return {plan.name: router.network.mtu for plan, router in routers if router.network.wire is None}
 
     def make_router(self, network: Network, uplink: Uplink) -> Router:
-        """A router, not yet opened."""
+        """Returns an unopened router for a network."""
         path, link_name = self.places.router(network.id), uplink_name(self.places.root, network.id)
         if network.wire is not None:
             around = DirectNetworkContext(self.wires, self.namespaces, self.places.task)
@@ -202,7 +202,7 @@ class NetworkController:
         return Router(network, uplink, path, link_name)
 
     def complete_router(self, router: Router) -> list[tuple[str, str]]:
-        """Make a router what it should be, its VXLAN device included; returns (kind, what was wrong)."""
+        """Repairs a router, including its VXLAN device. Returns the repairs as (kind, detail)."""
         found: list[tuple[str, str]] = []
         router.block_subnets(self.cluster_subnets.subnets)
         carrier = self._encrypting_carrier(router)
@@ -217,7 +217,7 @@ class NetworkController:
         return found + router.repair(self.namespaces)
 
     def _encrypting_carrier(self, router: Router) -> NetlinkSocket | None:
-        """Where the VXLAN device of an encrypted network is made; None for others."""
+        """Returns the netlink socket for creating an encrypted network's VXLAN device, or None for other networks."""
         wanted = router.overlay.wanted
         if wanted is None or not router.network.encrypted:
             return None
@@ -226,7 +226,7 @@ class NetworkController:
         return self.encryption.carrier(wanted.local, wanted.port + 1, mtu)
 
     def network_remove(self, network_id: str) -> None:
-        """Forget a network with its services; refused while tasks or ports use it. One that is gone is fine."""
+        """Removes a network and its services, if it exists. Raises Conflict while tasks or ports use it."""
         router = self.routers.get(network_id)
         if router is None:
             return
@@ -251,7 +251,7 @@ class NetworkController:
         netns.release(router.path)
 
     def router(self, network_id: str) -> Router:
-        """The router of a wanted network."""
+        """Returns a network's router, or raises UnknownObject."""
         router = self.routers.get(network_id)
         if router is None:
             raise UnknownObject(f"network {network_id} is not on this node: send network_set first")
@@ -259,16 +259,16 @@ class NetworkController:
 
     # ---- tasks -----------------------------------------------------------------------------------------------------
     def attach(self, task: Task) -> str:
-        """Give a task its namespace, whose path is returned, and links; again with the same values is fine.
+        """Creates a task's namespace and links, and returns the namespace's path.
 
-        ``settle_attached`` has to follow.
+        Repeating the call with the same values has no effect. The caller must call ``finish_attaches`` afterwards.
         """
         began = time.monotonic()
         present = self.tasks.get(task.task_id)
         if present is not None:
             # Earlier versions did not record the stack.
             if replace(present, stack_id=task.stack_id) != task:
-                raise Conflict(f"task {task.task_id} is attached with other addresses: detach it first")
+                raise Conflict(f"task {task.task_id} is attached with different addresses: detach it first")
             return self.places.task(task.task_id)
         self._check_task(task)
         plan = self.plan(task)
@@ -281,7 +281,7 @@ class NetworkController:
             if fresh.router is None or not isinstance(failure, KernelError):
                 self.store.remove(KIND_TASK, task.task_id)
                 raise
-            # Somebody has taken the link away that was made in advance.
+            # The pooled namespace's link was deleted externally. Retry with a new namespace.
             fresh = make_namespace(self.namespaces)
             try:
                 self._build(task, plan, fresh)
@@ -295,7 +295,7 @@ class NetworkController:
         return self.places.task(task.task_id)
 
     def settle_attached(self) -> None:
-        """What a task needs that was attached, but nobody has to wait for. Its queries wait in its sockets."""
+        """Does the attach work that can wait until after the response. Early DNS queries queue in the sockets."""
         while self._unsettled:
             task, fresh = self._unsettled.pop()
             fresh.release()
@@ -311,7 +311,7 @@ class NetworkController:
         netns.release(self.places.task(task.task_id))
 
     def refill_pool(self) -> None:
-        """Fill the pool once no attach has come for a moment: making a namespace must not stand in a request's way."""
+        """Refills the pool once attaches pause, so that creating namespaces does not delay requests."""
         if self._refill is not None:
             self._refill.cancel()
         self._refill = self.loop.after(_REFILL_AFTER_S, self._refill_some)
@@ -322,7 +322,9 @@ class NetworkController:
 
     def _check_task(self, task: Task) -> None:
         if len(self.tasks) >= limits.MAX_TASKS:
-            raise NetworkLimitExceeded(f"this node has {limits.MAX_TASKS} attached tasks, the limit: detach some first")
+            raise NetworkLimitExceeded(
+                f"this node has reached its limit of {limits.MAX_TASKS} attached tasks; detach some first"
+            )
         for each in task.networks:
             router = self.router(each.network_id)
             for text in filter(None, (each.address, each.address6)):
@@ -330,12 +332,12 @@ class NetworkController:
                 side = router.side(address)
                 if side is None or address in (side.gateway, side.subnet.network):
                     raise InvalidRequest(
-                        f"address {text} of task {task.task_id} is not a task's address in {router.subnets} of "
-                        f"network {router.network.name}: ask the allocator for another"
+                        f"address {text} of task {task.task_id} is not a valid task address in "
+                        f"{router.subnets} of network {router.network.name}; allocate another address"
                     )
                 holder = router.task_of_address.get(address)
                 if holder is not None:
-                    raise Conflict(f"address {text} belongs to task {holder}: detach that one first")
+                    raise Conflict(f"address {text} belongs to task {holder}: detach that task first")
 
     def _build(self, task: Task, plan: Sequence[InterfacePlan], fresh: FreshNamespace) -> None:
         netns.keep(fresh.fd, self.places.task(task.task_id))
@@ -352,13 +354,13 @@ class NetworkController:
                 router.activate_link(router.tasks[task.task_id].index)
 
     def enable_ipv6(self, plan: Sequence[InterfacePlan], namespace_fd: int) -> None:
-        """Let IPv6 onto the links of a task that have it; nothing at all for others."""
+        """Enables IPv6 on the task's links that need it, if any."""
         if IPV6 in families(plan):
             with self.namespaces.inside(namespace_fd):
                 enable_ipv6(plan)
 
     def plan(self, task: Task) -> list[InterfacePlan]:
-        """The interfaces of a task. Where its default network lacks a family, that one leaves by another."""
+        """Returns a task's interfaces. If the default network lacks a family, another one gets its default route."""
         routers = [self.routers[each.network_id] for each in task.networks]
         order = sorted(routers, key=lambda each: (each.network.id != task.default_network, each.network.internal))
         defaults = {family: each for each in reversed(order) for family in each.families}
@@ -381,7 +383,7 @@ class NetworkController:
         ]
 
     def serve_names(self, task: Task, sockets: ResolverSockets) -> None:
-        """Begin to answer a task's queries."""
+        """Starts answering a task's DNS queries."""
         ordered = sorted(task.networks, key=lambda each: each.network_id != task.default_network)
         zones = [self.zones[each.network_id] for each in ordered]
         may_forward = any(not self.routers[each.network_id].network.internal for each in ordered)
@@ -397,7 +399,7 @@ class NetworkController:
             self.keeper.put(f"dns-tcp+{task_id}", [sockets.tcp.fileno()])
 
     def detach(self, task_id: str) -> None:
-        """Drop every hold on a task's namespace; the kernel takes links down in its own time, many at once."""
+        """Releases all references to a task's namespace. The kernel removes the links later, in batches."""
         began = time.monotonic()
         task = self.tasks.get(task_id)
         if task is None:
@@ -421,18 +423,19 @@ class NetworkController:
 
     # ---- connections -----------------------------------------------------------------------------------------------
     def forget_flows_soon(self) -> None:
-        """Forget connections that lead nowhere.
+        """Schedules a flush of stale conntrack entries.
 
-        Many changes, one walk through the connections: it takes milliseconds, the kernel has one table for all.
+        Changes are batched because a scan takes milliseconds: all namespaces share one conntrack table.
         """
         if self._forgetting is None:
             self._forgetting = self.loop.after(_FORGET_AFTER_S, self._forget_stale_flows)
             self._patient_until = time.monotonic() + _FORGET_AFTER_S + _ANSWER_S
 
     def settle_flows(self) -> bool:
-        """Forget them now, if there may be some. True: nothing is sent any more to backends that were removed.
+        """Runs any scheduled flush immediately.
 
-        False: an answer of one is on its way, so that its flow is forgotten a little later.
+        Returns:
+            True if the flush is complete, or False if a flow is kept a little longer because its reply is in flight.
         """
         if self._forgetting is not None:
             self._forgetting.cancel()
@@ -440,7 +443,7 @@ class NetworkController:
         return self._forgetting is None
 
     def _forget_stale_flows(self) -> None:
-        self._forgetting = None  # before the kernel is asked: should it refuse, the next change tries again
+        self._forgetting = None  # reset first, so that the next change retries after a kernel error
         spared = 0
         for router in self.routers.values():
             for side, forgotten in router.forget_stale_flows(spare_unanswered=time.monotonic() < self._patient_until):
@@ -452,7 +455,7 @@ class NetworkController:
 
 
 def adopt_sockets(kept: dict[str, int], task_id: str) -> ResolverSockets | None:
-    """The resolver sockets of a task among the fds that the keeper gave back, if both are there."""
+    """Returns a task's DNS sockets from the descriptors that the keeper held, or None if either is missing."""
     udp, tcp = kept.pop(f"dns-udp+{task_id}", None), kept.pop(f"dns-tcp+{task_id}", None)
     if udp is not None and tcp is not None:
         sockets = ResolverSockets(socket.socket(fileno=udp), socket.socket(fileno=tcp))

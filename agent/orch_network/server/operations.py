@@ -1,4 +1,4 @@
-"""The operations of the control socket, from JSON to the engine and back."""
+"""Handlers that translate control socket requests into controller calls."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _DONE = Answer({})
 
 
 def make_operations(engine: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
-    """All operations by name. ``shutdown(remove)`` ends the process after its answer."""
+    """Returns all operations by name. ``shutdown(remove)`` stops the process after the response is sent."""
     version = Answer(dict(installed_version()))  # read now: the files may be replaced while this process runs
     operations = _network_operations(engine) | _service_operations(engine) | _port_operations(engine)
     return operations | _node_operations(engine, shutdown) | {protocol.OP_VERSION: lambda _message: version}
@@ -217,7 +217,7 @@ def _node_operations(engine: NetworkController, shutdown: Callable[[bool], None]
 
 
 def _try_port(engine: NetworkController, key: tuple[str, str, int]) -> str | None:
-    """The program of the node that has a port, "" for none; None when the node does not have the address."""
+    """Returns the host program that uses a port, "" if there is none, or None if the address is not local."""
     try:
         return engine.node.claims.try_out(key)
     except OSError:

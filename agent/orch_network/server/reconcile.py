@@ -1,4 +1,4 @@
-"""Comparing the kernel with what is wanted, and repairing it: at start, every 30 s, and when asked."""
+"""Reconciles the kernel with the desired state at startup, every 30 s and on request."""
 
 # pathlib is not loaded in this small process
 # ruff: noqa: PTH106, PTH208
@@ -42,25 +42,25 @@ from orch_network.server.engine import NetworkController, adopt_sockets
 
 #: Repairs as (kind, detail).
 Found = list[tuple[str, str]]
-#: A part of a pass; what it looks after may be gone by the time it runs.
+#: One step of a pass. Its object may have been removed by the time it runs.
 Step = Callable[[], Found]
 
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    """One difference that was found and mended."""
+    """A difference that was found and repaired."""
 
     kind: str
     detail: str
 
 
 def restore(engine: NetworkController, kept: dict[str, int]) -> None:
-    """After a start: read what is wanted from disk, take over namespaces and sockets. ``reconcile`` does the rest."""
+    """Loads the desired state at startup and adopts namespaces and sockets. Call ``reconcile`` afterwards."""
     made = _restore_networks(engine)
     if engine.encryption.open():
         for router in engine.routers.values():
             if router.network.encrypted:
-                router.leave_overlay()  # its socket was in a namespace that is lost
+                router.leave_overlay()  # its socket was in the previous encryption namespace
     _restore_services(engine)
     for task in engine.store.load(wanted.KIND_TASK, read_task):
         if all(each.network_id in engine.routers for each in task.networks):
@@ -71,7 +71,7 @@ def restore(engine: NetworkController, kept: dict[str, int]) -> None:
 
 
 def _read_wanted_network(value: object) -> tuple[Network, Uplink]:
-    fields = Fields(value, "wanted network")
+    fields = Fields(value, "stored network")
     return fields.value("network", read_network), Uplink(fields.integer("uplink", 0, limits.MAX_NETWORKS - 1))
 
 
@@ -105,7 +105,7 @@ def _restore_task(engine: NetworkController, task: Task, kept: dict[str, int]) -
 
 
 def reconcile(engine: NetworkController) -> list[Repair]:
-    """One pass over everything at once. What cannot be repaired is counted as a failure and tried again next time."""
+    """Runs a complete pass. Failed repairs are counted and retried in the next pass."""
     began = time.monotonic()
     repairs = [repair for step in _steps(engine) for repair in _run(engine, step)]
     engine.counters.reconcile.add(time.monotonic() - began)
@@ -113,12 +113,12 @@ def reconcile(engine: NetworkController) -> list[Repair]:
 
 
 def repair_node_tables(engine: NetworkController) -> list[Repair]:
-    """Repair only the node's nftables tables. This costs one request if only orch has changed the ruleset."""
+    """Repairs only the node's nftables tables. This costs one request if only orch has changed the ruleset."""
     return _run(engine, engine.node.repair_table)
 
 
 class Patrol:
-    """A pass every 30 s, one step per turn of the loop, so that names and requests are answered in between."""
+    """A reconciliation pass every 30 s. It runs one step per loop iteration to keep DNS and requests responsive."""
 
     def __init__(self, engine: NetworkController, report: Callable[[Repair], None]) -> None:
         self._engine = engine
@@ -127,7 +127,7 @@ class Patrol:
         self._spent_s = 0.0
 
     def start(self) -> None:
-        """Begin a pass after the interval; each ends by planning the next."""
+        """Schedules the next pass."""
         self._engine.loop.after(limits.RECONCILE_EVERY_S, self._begin)
 
     def _begin(self) -> None:
@@ -141,7 +141,7 @@ class Patrol:
             self._engine.counters.reconcile.add(self._spent_s)
             self.start()
             return
-        # Planned before the step runs: whatever happens in it, the patrol goes on.
+        # Schedule the next step first, so that an exception does not stop the pass.
         self._engine.loop.soon(self._continue)
         for repair in _run(self._engine, step):
             self._report(repair)
@@ -169,13 +169,13 @@ def _run(engine: NetworkController, step: Step) -> list[Repair]:
 
 
 def _compact(engine: NetworkController) -> Found:
-    """Not a repair: the moment for it."""
+    """Compacts the journal, which is periodic maintenance rather than a repair."""
     engine.store.compact()
     return []
 
 
 def _repair_mounts(engine: NetworkController) -> Found:
-    """Release namespaces that nobody wants: those of a process killed between its steps."""
+    """Releases orphaned namespaces, which a process leaves behind if it is killed during an operation."""
     known = {engine.places.router(network_id) for network_id in engine.routers}
     known |= {engine.places.task(task_id) for task_id in engine.tasks}
     known.add(engine.places.encryption)
@@ -184,7 +184,7 @@ def _repair_mounts(engine: NetworkController) -> Found:
         path = f"{engine.places.namespaces}/{name}"
         if path not in known:
             netns.release(path)
-            found.append(("stale-namespace", f"{name} belongs to nothing that is wanted"))
+            found.append(("stale-namespace", f"{name} belongs to no network or task"))
     return found
 
 
@@ -227,7 +227,7 @@ def _repair_task(engine: NetworkController, task: Task) -> Found:
 
 
 def _repair_macs(engine: NetworkController, task: Task, link: NetlinkSocket, links: Mapping[str, rt.Link]) -> Found:
-    """Earlier versions made the MAC of a task's link from its address; routers know it by the link's number."""
+    """Updates MACs that earlier versions derived from the address. Routers now derive them from the link index."""
     found: Found = []
     for each, where in zip(engine.plan(task), task.networks, strict=True):
         router, present = engine.routers[where.network_id], links.get(each.name)
@@ -236,7 +236,7 @@ def _repair_macs(engine: NetworkController, task: Task, link: NetlinkSocket, lin
         mac = link_mac(router.tasks[task.task_id].index)
         if present.mac != mac:
             link.execute([rt.set_link_mac(each.index, each.name, mac)])
-            found.append(("task-mac", f"link {each.name} of task {task.task_id} had another MAC"))
+            found.append(("task-mac", f"link {each.name} of task {task.task_id} had the wrong MAC"))
     return found
 
 
@@ -246,7 +246,7 @@ def _relink(router: Router, task_id: str, plan: InterfacePlan, fd: int) -> None:
 
 
 def _namespace_of(engine: NetworkController, task: Task, found: Found) -> int:
-    """The namespace of a task: as mounted, else through its sockets, else a new one. The caller owns the fd."""
+    """Opens a task's namespace through its mount or its sockets, or creates one. The caller owns the descriptor."""
     path = engine.places.task(task.task_id)
     if engine.namespaces.is_namespace(path):
         return netns.open_namespace(path)
@@ -266,7 +266,7 @@ def _namespace_of(engine: NetworkController, task: Task, found: Found) -> int:
 
 
 def _repair_sockets(engine: NetworkController, task: Task, fd: int, found: Found) -> None:
-    """Make resolver sockets where there are none, e.g. after a restart without a keeper."""
+    """Creates missing DNS sockets, for example after a restart without a keeper."""
     if engine.resolver.sockets_of(task.task_id) is not None:
         return
     with engine.namespaces.inside(fd):
@@ -281,7 +281,7 @@ def _repair_sockets(engine: NetworkController, task: Task, fd: int, found: Found
 
 
 def remove_everything(engine: NetworkController) -> None:
-    """Take down all that this process ever made on the node. Goes on past single failures, then raises the first."""
+    """Removes everything that the process created. An error in detaching a task is raised only at the end."""
     first: KernelError | None = None
     for task_id in list(engine.tasks):
         try:

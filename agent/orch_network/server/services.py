@@ -1,4 +1,4 @@
-"""The services of the node's networks: wanted, on disk, in the names that tasks ask for, in the networks' routers."""
+"""Applies service changes to the store, the DNS zones and the routers."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _KIND: Final = "service"
 
 
 class Services:
-    """See the module.
+    """The services on the node's networks.
 
     Args:
-        store: the wanted state on disk.
-        zones: names by network id; the engine's own, which changes.
-        find_router: gives a wanted network's router, or raises NotFound.
-        forget_flows: called after a change that may have removed backends.
+        store: The desired state on disk.
+        zones: A live view of the DNS zones by network ID.
+        find_router: Returns a network's router, or raises UnknownObject.
+        forget_flows: Called after a change that may have removed backends.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class Services:
         self._forget_flows = forget_flows
 
     def load(self) -> dict[str, list[Service]]:
-        """After a start: read what is wanted from disk, by network id, for the routers; names are answered at once."""
+        """Loads the services from disk into the zones at startup, and returns them by network ID."""
         found: dict[str, list[Service]] = {}
         for network_id, service in self._store.load(_KIND, _read_wanted):
             if network_id in self._zones:
@@ -50,11 +50,11 @@ class Services:
         return found
 
     def set_all(self, network_id: str, services: tuple[Service, ...]) -> None:
-        """Replace all services of a network."""
+        """Replaces all services of a network."""
         router = self._router(network_id)
         wanted = {service.id: service for service in services}
         if len(wanted) < len(services):
-            raise InvalidRequest(f"services of network {network_id}: an id appears twice")
+            raise InvalidRequest(f"services of network {network_id}: an ID appears twice")
         _check(router, services)
         removed = [service_id for service_id in router.services if service_id not in wanted]
         changed = [service for service in services if router.services.get(service.id) != service]
@@ -66,18 +66,18 @@ class Services:
         self._forget_flows()
 
     def keep(self, network_id: str, service_ids: tuple[str, ...]) -> None:
-        """Forget all services of a network but these."""
+        """Removes all services of a network except the given ones."""
         for service_id in self._router(network_id).services.keys() - set(service_ids):
             self.remove(network_id, service_id)
 
     def put(self, network_id: str, service: Service) -> None:
-        """Add or replace one service: the cost is that of its own endpoints."""
+        """Adds or replaces a service. The cost depends only on its own endpoints."""
         router = self._router(network_id)
         if router.services.get(service.id) == service:
             return
         if service.id not in router.services and len(router.services) >= limits.MAX_SERVICES_PER_NETWORK:
             raise NetworkLimitExceeded(
-                f"network {network_id} has {limits.MAX_SERVICES_PER_NETWORK} services, the limit"
+                f"network {network_id} has reached its limit of {limits.MAX_SERVICES_PER_NETWORK} services"
             )
         for vip in _vips(service):
             holder = router.holder_of(vip)
@@ -89,14 +89,14 @@ class Services:
         self._forget_flows()
 
     def remove(self, network_id: str, service_id: str) -> None:
-        """Forget one service; one that is gone is fine."""
+        """Removes a service if it exists."""
         router = self._router(network_id)
         self._forget(network_id, service_id)
         router.put_services([], [service_id])
         self._forget_flows()
 
     def forget_network(self, router: Router) -> None:
-        """The services of a network that is being removed; its zone and its router go as a whole."""
+        """Removes a network's services from the store. The caller removes the zone and the router."""
         for service_id in router.services:
             self._store.remove(_KIND, f"{router.network.id}+{service_id}")
 
@@ -110,15 +110,15 @@ class Services:
 
 
 def _read_wanted(value: object) -> tuple[str, Service]:
-    fields = Fields(value, "wanted service")
+    fields = Fields(value, "stored service")
     return fields.identifier("network_id"), fields.value("service", read_service)
 
 
 def _check(router: Router, services: Iterable[Service]) -> None:
-    """Refuses addresses outside of the network, and a VIP that two of the services have."""
+    """Rejects addresses outside the network and duplicate VIPs."""
     holders: dict[str, str] = {}
     for service in services:
-        # What is told again is the same object, and was examined before.
+        # The parser returns the same object for an unchanged endpoint, which has already been checked.
         present = router.services.get(service.id)
         known = set(map(id, (*present.endpoints, *present.remotes))) if present is not None else set()
         endpoints = (each for each in service.endpoints if id(each) not in known)

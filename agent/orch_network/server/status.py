@@ -1,4 +1,4 @@
-"""What the network process says about itself."""
+"""The ``status`` and ``stats`` reports of the network process."""
 
 # pathlib is not loaded in this small process
 # ruff: noqa: PTH208
@@ -13,9 +13,9 @@ from orch_network.server.engine import NetworkController
 
 
 def status(engine: NetworkController) -> dict[str, object]:
-    """Wanted against kernel, networks by id, and what is wrong. Reads the kernel, changes nothing.
+    """Returns the desired and actual object counts, the networks and any problems, without changing anything.
 
-    ``firewalls`` and ``warnings`` are sentences; ``silent_nodes`` are those that answer no encrypted packets.
+    ``firewalls`` and ``warnings`` hold messages for users. ``silent_nodes`` lists unresponsive WireGuard peers.
     """
     networks = {
         network_id: {
@@ -53,20 +53,22 @@ def status(engine: NetworkController) -> dict[str, object]:
 
 def _warnings(engine: NetworkController) -> list[str]:
     warnings = [
-        f"port {number}/{protocol} is not published on this node: {holder} has it"
+        f"port {number}/{protocol} is not published on this node: {holder} is using it"
         for (_, protocol, number), holder in engine.node.claims.refused.items()
     ]
     for router in engine.routers.values():
         warnings += [
-            f"VIP {vip} of network {router.network.name} has more than {limits.SLOTS} endpoints: only {limits.SLOTS} "
-            f"of them serve it on this node (tasks.NAME in the DNS has all)"
+            (
+                f"VIP {vip} of network {router.network.name} has more than {limits.SLOTS} endpoints: only "
+                f"{limits.SLOTS} of them receive traffic from this node (tasks.NAME resolves to all of them)"
+            )
             for vip in router.overfull()
         ]
     return warnings
 
 
 def stats(engine: NetworkController) -> dict[str, object]:
-    """Counters since the start, and a few sizes."""
+    """Returns the counters since startup and the number of open DNS connections."""
     values: dict[str, object] = asdict(engine.counters)
     values["dns_tcp_connections"] = engine.resolver.tcp_connections
     return values
