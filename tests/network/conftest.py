@@ -1,4 +1,4 @@
-"""A node of its own for each test: a network namespace as "the node", another as a client outside of it."""
+"""Fixtures that give each test its own node namespace and an external client namespace."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _can_run() -> str:
 
 
 class Lab:
-    """The node's namespace with its network process, and a client at 192.0.2.2 beside it."""
+    """A node namespace with its network process, and a client namespace at 192.0.2.2."""
 
     NODE_ADDRESS, CLIENT_ADDRESS = "192.0.2.1", "192.0.2.2"
 
@@ -68,7 +68,7 @@ class Lab:
         return f"{self.root}/netns/net-{network_id}"
 
     def wire_to(self, other: Lab, own_address: str, others_address: str) -> None:
-        """A wire between two nodes, ``wire0`` at both ends, with an address in a /24 each."""
+        """Connects two nodes with a veth pair named ``wire0``, and gives each end a /24 address."""
         _ip("-n", self.node, "link", "add", "wire0", "type", "veth", "peer", "name", "wire0", "netns", other.node)
         for name, address in ((self.node, own_address), (other.node, others_address)):
             _ip("-n", name, "addr", "add", f"{address}/24", "dev", "wire0")
@@ -76,7 +76,7 @@ class Lab:
 
     # ---- the process -----------------------------------------------------------------------------------------------
     def start(self, keeper: socket.socket | None = None) -> None:
-        """Start the network process, ``keeper`` (closed here) as its channel; what it says goes to ROOT/netd.log."""
+        """Starts the network process, logging to ROOT/netd.log. ``keeper`` becomes its channel and is closed here."""
         argv = ["nsenter", f"--net={self.node_path}", "--", sys.executable, "-I", "-m", "orch_network.netd"]
         argv += ["--root", str(self.root), "--node", "test", "--resolv-conf", str(self.resolv_conf)]
         with (self.root / "netd.log").open("ab") as log:
@@ -92,13 +92,13 @@ class Lab:
             keeper.close()
 
     def kill(self) -> None:
-        """End the process without warning."""
+        """Kills the process with SIGKILL."""
         assert self.netd is not None
         self.netd.kill()
         self.netd.wait()
 
     def connect(self) -> NetworkClient:
-        """A client, as soon as the process answers."""
+        """Waits until the process responds and returns a client."""
 
         def attempt() -> NetworkClient | None:
             assert self.netd is not None
@@ -111,9 +111,9 @@ class Lab:
 
         return until(attempt)
 
-    # ---- who speaks ------------------------------------------------------------------------------------------------
+    # ---- servers ---------------------------------------------------------------------------------------------------
     def serve(self, path: str, name: str, port: int, *, kind: str = "tcp") -> EchoServer:
-        """A server in a namespace that answers with its name and the client's address."""
+        """Starts a server in a namespace. It responds with its name and the client's address."""
         server = EchoServer(path, name, port, kind)
         self._servers.append(server)
         return server
@@ -137,7 +137,7 @@ def _ip(*arguments: str) -> None:
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
-    """A node without a network process yet; afterwards nothing of it is left."""
+    """Yields a node whose network process has not been started, and removes it afterwards."""
     reason = _can_run()
     if reason:
         pytest.skip(reason)
@@ -151,7 +151,7 @@ def lab() -> Iterator[Lab]:
 
 @pytest.fixture
 def net(lab: Lab) -> Iterator[NetworkClient]:
-    """The client of a running network process."""
+    """Yields a client of a running network process."""
     lab.start()
     client = lab.connect()
     yield client

@@ -1,7 +1,7 @@
-"""Refuses or cuts what the network process asks of the kernel and the disk, one thing after the other.
+"""Injects an error or a crash at each kernel and disk call of the network process in turn.
 
-Run as a program in a process of its own: it enters namespaces, and forks for each fault. It prints one JSON object with
-what went wrong.
+This runs as a separate program because it switches namespaces and forks for each fault. It prints the failures as one
+JSON object.
 """
 
 from __future__ import annotations
@@ -71,14 +71,14 @@ MOVED = Service(
 
 
 class Faults:
-    """Counts the calls at the seam; the one with number ``at`` fails or ends the process."""
+    """A counter of kernel and disk calls. Call number ``at`` fails or kills the process."""
 
     def __init__(self, at: int, mode: str) -> None:
         self.at, self.mode, self.count = at, mode, 0
         self.where = ""
 
     def wrap(self, owner: object, name: str, failure: Callable[[], Exception]) -> None:
-        """Have a function of the seam counted."""
+        """Makes a function a fault injection point."""
         real = getattr(owner, name)
 
         def call(*arguments: Any, **named: Any) -> Any:
@@ -95,7 +95,7 @@ class Faults:
         setattr(owner, name, call)
 
     def install(self) -> None:
-        """Wrap everything that changes or reads the kernel, and the wanted state on disk."""
+        """Wraps all functions that access the kernel or the journal."""
 
         def refused() -> Exception:
             return KernelError("injected", errno.ENOBUFS)
@@ -126,7 +126,7 @@ class _Disk:
 
 
 def make_engine(root: str) -> NetworkController:
-    """The process' parts, as at its start, and what it does first."""
+    """Creates a controller and runs the startup recovery, as the real process does."""
     failures: list[Exception] = []
     loop = Loop(failures.append)
     counters = Counters()
@@ -144,7 +144,7 @@ def make_engine(root: str) -> NetworkController:
 
 
 def story(root: str) -> list[Callable[[NetworkController], object]]:
-    """What happens to a node: networks, tasks, services and ports come, change and go; somebody deletes things."""
+    """Returns steps that create, change and remove objects, and that damage the kernel state once."""
 
     def break_things(_engine: NetworkController) -> None:
         for words in (
@@ -189,7 +189,7 @@ def story(root: str) -> list[Callable[[NetworkController], object]]:
 
 
 def play(engine: NetworkController, root: str, begin: int) -> None:
-    """Do the rest of the story; what fails is asked again, as the agent does."""
+    """Runs the remaining steps, retrying failed ones as the agent does."""
     for number, act in list(enumerate(story(root)))[begin:]:
         Path(root, "progress").write_text(str(number), encoding="ascii")
         for _ in range(3):
@@ -207,7 +207,7 @@ def _dumped(link: NetlinkSocket, request: Callable[[Family], Request]) -> list[b
 
 
 def seen(root: str) -> dict[str, Any]:
-    """What there is, in words that do not depend on numbers that the kernel gave."""
+    """Returns the stored state and the kernel state, without kernel-assigned numbers."""
     found: dict[str, Any] = {"wanted": store.WantedStore(f"{root}/wanted", lambda _line, _failure: None).names()}
     namespaces = netns.Namespaces()
     for name in ("", *sorted(path.name for path in Path(root, "netns").iterdir())):
@@ -255,12 +255,12 @@ def _task_links(found: dict[str, Any]) -> set[str]:
 
 
 def finish(engine: NetworkController, root: str) -> dict[str, object]:
-    """The next pass mends all, the one after finds nothing; then everything goes."""
+    """Checks that one pass repairs everything, takes a snapshot and cleans up."""
     engine.pool.close()
     reconcile(engine)
     left = reconcile(engine)
     assert not left, f"the second pass still found {left}"
-    # The kernel takes the links of a namespace that was let go in its own time.
+    # The kernel removes the links of a released namespace asynchronously.
     wanted = set(engine.tasks)
     deadline = time.monotonic() + _FADING_S
     while not _task_links(result := seen(root)) <= wanted:
@@ -272,7 +272,7 @@ def finish(engine: NetworkController, root: str) -> dict[str, object]:
 
 
 def forked(work: Callable[[], object], report: Path) -> int:
-    """Run ``work`` in a child; returns its exit status. What it gives or raises goes to ``report`` as JSON."""
+    """Runs ``work`` in a child and returns the exit status. The result or error is written to ``report`` as JSON."""
     child = os.fork()
     if child == 0:
         status = 1
@@ -288,10 +288,10 @@ def forked(work: Callable[[], object], report: Path) -> int:
 
 
 def trial(folder: Path, faults: Faults) -> tuple[object, int]:
-    """The story with one fault, on a node of its own: (what there is in the end, calls at the seam)."""
+    """Runs the scenario on a new node with one fault. Returns the final snapshot and the number of calls."""
     unshare(CLONE_NEWNET)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    # The same place each time: names of links follow from it.
+    # Link names are derived from the root, so it must be the same in every trial.
     root = f"{folder}/node"
     for mounted in Path(root).glob("netns/*"):
         netns.release(str(mounted))
@@ -304,7 +304,7 @@ def trial(folder: Path, faults: Faults) -> tuple[object, int]:
         try:
             engine = make_engine(root)
         except (NetworkFailure, KernelError, OSError):
-            # The process ends with the reason, and the keeper starts another one.
+            # The real process would exit here, and the keeper would restart it.
             os._exit(_CUT)
         play(engine, root, 0)
         calls, faults.at = faults.count, -1
@@ -326,7 +326,7 @@ def trial(folder: Path, faults: Faults) -> tuple[object, int]:
 
 
 def difference(wanted: Any, found: Any, where: str = "") -> str:
-    """The first place where two outcomes differ."""
+    """Describes the first difference between two snapshots."""
     if isinstance(wanted, dict) and isinstance(found, dict) and wanted.keys() == found.keys():
         return next(
             difference(wanted[key], found[key], f"{where}/{key}") for key in wanted if wanted[key] != found[key]
@@ -335,7 +335,7 @@ def difference(wanted: Any, found: Any, where: str = "") -> str:
 
 
 def main() -> None:
-    """Try the faults ``first``, ``first + step`` … in each mode."""
+    """Injects a fault in each mode at calls ``first``, ``first + step`` and so on."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--step", type=int, default=1)

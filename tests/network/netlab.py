@@ -1,4 +1,4 @@
-"""Tools of the network tests: enter namespaces, small servers, questions, waiting."""
+"""Helpers for network tests: namespaces, small servers, clients and polling."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ _libc = ctypes.PyDLL(None, use_errno=True)
 
 
 def world_name(mark: str) -> str:
-    """The name of a namespace of this test run."""
+    """Returns the name of a test namespace."""
     return f"orch-net-test-{mark}"
 
 
 def until(attempt: Callable[[], T | None], limit_s: float = _LIMIT_S) -> T:
-    """The first true value of ``attempt``; fails at the deadline."""
+    """Polls ``attempt`` and returns its first true value, or fails at the deadline."""
     deadline = time.monotonic() + limit_s
     while True:
         value = attempt()
@@ -49,7 +49,7 @@ def until(attempt: Callable[[], T | None], limit_s: float = _LIMIT_S) -> T:
 
 @contextlib.contextmanager
 def inside(path: str) -> Iterator[None]:
-    """Run the body in the namespace at ``path``; sockets made there stay there."""
+    """Runs the block in the namespace at ``path``. Sockets created in the block stay in that namespace."""
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     target = os.open(path, os.O_RDONLY)
     try:
@@ -62,7 +62,7 @@ def inside(path: str) -> Iterator[None]:
 
 
 class EchoServer:
-    """Answers each connection or datagram, of either family, with its name and the client's address, as JSON."""
+    """A dual-stack TCP or UDP server that responds with its name and the client's address as JSON."""
 
     def __init__(self, path: str, name: str, port: int, kind: str = "tcp") -> None:
         self._name = name
@@ -95,7 +95,7 @@ class EchoServer:
         return json.dumps({"name": self._name, "client": address.removeprefix("::ffff:")}).encode()
 
     def close(self) -> None:
-        """End it; a second time is fine."""
+        """Stops the server if it is running."""
         if self._socket.fileno() < 0:
             return
         os.write(self._stop_write, b"x")
@@ -106,12 +106,12 @@ class EchoServer:
 
 
 def family_of(address: str) -> socket.AddressFamily:
-    """The family of an address."""
+    """Returns the family of an address."""
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 def ask(path: str, address: str, port: int, timeout_s: float = 3.0) -> dict[str, str]:
-    """Connect by TCP from a namespace; the server's answer. Raises OSError as the socket does."""
+    """Connects from a namespace over TCP and returns the echo server's response, or raises OSError."""
     with inside(path):
         client = socket.socket(family_of(address))
     with client:
@@ -125,7 +125,7 @@ def ask(path: str, address: str, port: int, timeout_s: float = 3.0) -> dict[str,
 
 
 def ping(path: str, address: str, timeout_s: float = 3.0) -> str:
-    """Send an echo request from a task, as one without privileges; who answers. TimeoutError without an answer."""
+    """Sends an unprivileged ping and returns the source address of the reply, or raises TimeoutError."""
     family = family_of(address)
     protocol, request = (socket.IPPROTO_ICMP, 8) if family == socket.AF_INET else (socket.IPPROTO_ICMPV6, 128)
     with inside(path):
@@ -138,7 +138,7 @@ def ping(path: str, address: str, timeout_s: float = 3.0) -> str:
 
 
 def udp_socket(path: str, timeout_s: float = 3.0, family: int = socket.AF_INET) -> socket.socket:
-    """A UDP socket of a namespace."""
+    """Opens a UDP socket in a namespace."""
     with inside(path):
         client = socket.socket(family, socket.SOCK_DGRAM)
     client.settimeout(timeout_s)
@@ -146,7 +146,7 @@ def udp_socket(path: str, timeout_s: float = 3.0, family: int = socket.AF_INET) 
 
 
 def resolve(path: str, name: str, kind: int = 1, *, tcp: bool = False) -> Any:
-    """Ask 127.0.0.11 from a namespace; the answer as dnslib reads it."""
+    """Queries 127.0.0.11 from a namespace and returns the response, parsed by dnslib."""
     import dnslib  # noqa: PLC0415 -- slow to import; most tests do not ask
 
     question = dnslib.DNSRecord(q=dnslib.DNSQuestion(name, kind))
@@ -171,12 +171,12 @@ def resolve(path: str, name: str, kind: int = 1, *, tcp: bool = False) -> Any:
 
 
 def addresses(answer: Any) -> list[str]:
-    """The addresses of a DNS answer, sorted."""
+    """Returns the sorted addresses in a DNS response."""
     return sorted(str(record.rdata) for record in answer.rr)
 
 
 def tracked(path: str) -> set[str]:
-    """Who has asked or answered in the connections that a namespace keeps track of."""
+    """Returns the client and server addresses in a namespace's conntrack entries."""
     with inside(path):
         link = NetlinkSocket(NETLINK_NETFILTER)
     try:
@@ -186,7 +186,7 @@ def tracked(path: str) -> set[str]:
 
 
 def need_kind(kind: str) -> None:
-    """Skip the test where the kernel has no links of a kind that stands on another link."""
+    """Skips the test if the kernel does not support a link type such as macvlan or vlan."""
     link = NetlinkSocket(NETLINK_ROUTE)
     try:
         if not knows_kind(link, kind):
@@ -196,7 +196,7 @@ def need_kind(kind: str) -> None:
 
 
 def tool(path: str, *argv: str) -> str:
-    """What a program says inside a namespace."""
+    """Runs a program in a namespace and returns its output."""
     return subprocess.run(["nsenter", f"--net={path}", "--", *argv], check=True, capture_output=True, text=True).stdout
 
 
@@ -205,12 +205,12 @@ BACK = Network("net2", "back", "10.0.2.0/24", "10.0.2.1", mtu=1450)
 
 
 def task(task_id: str, address: str, network: Network = FRONT) -> Task:
-    """A task in one network."""
+    """Returns a task with one network."""
     return Task(task_id, (TaskAddress(network.id, address),), network.id)
 
 
 def service(name: str, vip: str, *members: tuple[str, str], aliases: tuple[str, ...] = ()) -> Service:
-    """A service with endpoints given as (task id, address), slots counted from 1."""
+    """Returns a service with (task ID, address) endpoints in slots 1, 2 and so on."""
     endpoints = tuple(
         Endpoint(task_id, slot, address, (f"host-{task_id}",)) for slot, (task_id, address) in enumerate(members, 1)
     )

@@ -1,4 +1,4 @@
-"""Encrypted networks between two nodes: what is on the wire, and what is not."""
+"""Encrypted networks between two nodes, checked with packet captures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SAFE = replace(FRONT, vni=4200, underlay=A, encrypted=True, mtu=1390)
 
 
 class Pair:
-    """Two nodes on one wire, each with a task of the network; that of the second one serves."""
+    """Two connected nodes with one task each. The task on the second node is a server."""
 
     def __init__(self, first: Lab, second: Lab) -> None:
         self.labs = (first, second)
@@ -32,13 +32,13 @@ class Pair:
         self.clients = (first.connect(), second.connect())
 
     def introduce(self) -> None:
-        """Each learns the other's key, as by the manager."""
+        """Sends each node the other's public key, as the manager does."""
         first, second = self.clients
         first.encryption_keys_set([NodeKey(B, second.encryption_key())])
         second.encryption_keys_set([NodeKey(A, first.encryption_key())])
 
     def fill(self) -> None:
-        """A network with a task on each node, and the ways between them."""
+        """Creates the network, a task on each node and the routes between them."""
         for client, here, there, own, other in zip(
             self.clients, (A, B), (B, A), ("10.0.1.5", "10.0.1.6"), ("10.0.1.6", "10.0.1.5"), strict=True
         ):
@@ -49,14 +49,14 @@ class Pair:
             self.labs[1].serve(self.labs[1].task_path("t6"), SECRET, port, kind=kind)
 
     def asked(self, timeout_s: float = 3.0) -> str:
-        """The name that the second node's task gives to the first one's; empty without an answer."""
+        """Connects from the first task to the second and returns the server's name, or "" on failure."""
         with contextlib.suppress(OSError):
             return ask(self.labs[0].task_path("t5"), "10.0.1.6", 80, timeout_s)["name"]
         return ""
 
     @contextlib.contextmanager
     def listening(self) -> Iterator[list[bytes]]:
-        """Collects the packets of the wire, in both directions."""
+        """Captures the packets between the nodes in both directions."""
         heard: list[bytes] = []
         with inside(self.labs[0].node_path):
             ear = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -70,13 +70,13 @@ class Pair:
 
 
 def ports(packets: list[bytes]) -> set[int]:
-    """The UDP ports that packets go to."""
+    """Returns the UDP destination ports of the packets."""
     return {int.from_bytes(each[36:38], "big") for each in packets if each[12:14] == b"\x08\x00" and each[23] == 17}
 
 
 @pytest.fixture
 def pair(lab: Lab) -> Iterator[Pair]:
-    """Skipped where the kernel has no WireGuard."""
+    """Yields two nodes that share an encrypted network. Skips the test if the kernel lacks WireGuard."""
     if not can_encrypt():
         pytest.skip("this kernel has no WireGuard (tests/guest runs these tests with one that has)")
     other = Lab()
@@ -93,8 +93,8 @@ def pair(lab: Lab) -> Iterator[Pair]:
         other.close()
 
 
-def test_a_kernel_without_wireguard_refuses_an_encrypted_network(lab: Lab, net: NetworkClient) -> None:
-    """Rather than to carry plain traffic, the network is not made; where there is WireGuard, it is."""
+def test_encrypted_network_requires_wireguard(lab: Lab, net: NetworkClient) -> None:
+    """Without WireGuard, creating an encrypted network fails instead of falling back to plaintext."""
     wanted = replace(SAFE, underlay=lab.NODE_ADDRESS)
     if net.encryption_key():
         net.network_set(wanted)
@@ -106,11 +106,11 @@ def test_a_kernel_without_wireguard_refuses_an_encrypted_network(lab: Lab, net: 
 
 
 def test_only_encrypted_packets_are_on_the_wire(pair: Pair) -> None:
-    """Tasks reach each other, with packets of full size too, and the wire shows nothing of what is said."""
+    """Tasks can exchange full-size packets, and no plaintext appears between the nodes."""
     with pair.listening() as heard:
         assert until(pair.asked) == SECRET
         with udp_socket(pair.labs[0].task_path("t5")) as whole:
-            whole.setsockopt(socket.IPPROTO_IP, 10, 2)  # never split (IP_MTU_DISCOVER, IP_PMTUDISC_DO)
+            whole.setsockopt(socket.IPPROTO_IP, 10, 2)  # do not fragment (IP_MTU_DISCOVER, IP_PMTUDISC_DO)
             whole.connect(("10.0.1.6", 90))
             whole.send(bytes(SAFE.mtu - 28))
             assert SECRET.encode() in whole.recv(2048)
@@ -120,8 +120,8 @@ def test_only_encrypted_packets_are_on_the_wire(pair: Pair) -> None:
     assert not any(client.reconcile() for client in pair.clients)
 
 
-def test_without_its_device_nothing_leaves(pair: Pair) -> None:
-    """While the WireGuard device is down, or the peer unknown, tasks are cut off: no packet takes another way."""
+def test_encryption_fails_closed(pair: Pair) -> None:
+    """No packet leaves the node while the WireGuard device is down or the peer is unknown."""
     assert until(pair.asked) == SECRET
     first = pair.labs[0]
     tool(str(first.root / "netns" / "encryption"), "ip", "link", "set", "wg0", "down")
@@ -136,8 +136,8 @@ def test_without_its_device_nothing_leaves(pair: Pair) -> None:
     assert until(pair.asked) == SECRET
 
 
-def test_a_node_that_does_not_answer_is_named(pair: Pair) -> None:
-    """As when its port is closed, or does not match the private key than was told."""
+def test_unresponsive_peer_is_reported(pair: Pair) -> None:
+    """The status lists a peer that never replies, for example because its key is wrong."""
     assert until(pair.asked) == SECRET
     assert pair.clients[0].status()["silent_nodes"] == []
     pair.clients[0].encryption_keys_set([NodeKey(B, "ab" * 32)])
@@ -145,8 +145,8 @@ def test_a_node_that_does_not_answer_is_named(pair: Pair) -> None:
     assert pair.clients[0].status()["silent_nodes"] == [B]
 
 
-def test_plain_packets_are_not_taken(pair: Pair) -> None:
-    """A node that speaks plain VXLAN with the same identifier is not heard."""
+def test_plaintext_packets_are_ignored(pair: Pair) -> None:
+    """Unencrypted VXLAN packets with the same VNI do not reach the network."""
     assert until(pair.asked) == SECRET
     first = pair.clients[0]
     first.detach("t5")
@@ -159,8 +159,8 @@ def test_plain_packets_are_not_taken(pair: Pair) -> None:
     assert 4789 in ports(heard)
 
 
-def test_keys_survive_the_process_and_not_the_device(pair: Pair) -> None:
-    """After kill -9 the node goes on under its key; a device that was removed comes back with another one."""
+def test_key_lasts_as_long_as_the_device(pair: Pair) -> None:
+    """The key survives kill -9, but a recreated device gets a new key."""
     assert until(pair.asked) == SECRET
     first = pair.labs[0]
     key = pair.clients[0].encryption_key()

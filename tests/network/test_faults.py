@@ -1,4 +1,4 @@
-"""Every request to the kernel, every mount and every write of the wanted state may fail, or be the last."""
+"""Fault injection: any kernel request, mount or journal write may fail or be interrupted by a crash."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _PROGRAM = Path(__file__).with_name("faults.py")
 
 
 @pytest.mark.parametrize("step", [29, pytest.param(1, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-def test_the_next_pass_mends_whatever_a_fault_left(step: int) -> None:
-    """Refused or cut at any call, the network is in the end what it would be without: nothing missing, nothing left."""
+def test_reconciliation_recovers_from_any_fault(step: int) -> None:
+    """After an error or a crash at any call, the final state equals that of a run without faults."""
     if os.geteuid() != 0:
         pytest.skip("needs root (network namespaces)")
     process = subprocess.run(

@@ -15,7 +15,7 @@ KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 
 @pytest.mark.skipif(KERNEL < (6, 8), reason="before Linux 6.8, a link is only activated in the background")
 def test_the_first_datagram_to_a_new_task_arrives(net: NetworkClient) -> None:
-    """Nothing is dropped while the kernel activates a new link, also when the pool of prepared namespaces is empty."""
+    """No packet is dropped while the kernel activates a new link, even if the namespace pool is empty."""
     net.network_set(FRONT)
     with udp_socket(net.attach(task("sender", "10.0.1.5")), 5) as sender:
         for number in range(10, 250):

@@ -1,4 +1,4 @@
-"""Programs of the node that listen at ports which are to be published."""
+"""Conflicts between published ports and programs on the host."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from network.conftest import Lab
 
 
-def test_a_program_of_the_node_keeps_its_port(lab: Lab, net: NetworkClient) -> None:
-    """Its clients reach it and not the service, which is told; when it has ended, the next pass publishes the port."""
+def test_host_program_keeps_its_port(lab: Lab, net: NetworkClient) -> None:
+    """A port that is in use causes a warning, and is published in the first pass after the program exits."""
     program = lab.serve(lab.node_path, "program", 8080)
     net.network_set(FRONT)
     net.attach(task("web", "10.0.1.5"))

@@ -1,4 +1,4 @@
-"""Networks with IPv6, alone and beside IPv4: what holds for IPv4 holds for it."""
+"""IPv6-only and dual-stack networks give the same guarantees as IPv4 networks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TYPE_AAAA, TYPE_PTR = 28, 12
 
 @pytest.fixture
 def dual(lab: Lab, net: NetworkClient) -> NetworkClient:
-    """A node with addresses of both families, and a client beside it that has them as well."""
+    """Gives the node and the client IPv6 addresses, and creates a dual-stack network."""
     for name, address in ((lab.node, NODE), (lab.client, CLIENT)):
         tool(f"/run/netns/{name}", "ip", "addr", "add", f"{address}/64", "dev", "out0", "nodad")
     tool(lab.node_path, "ip", "-6", "route", "add", "default", "via", CLIENT)
@@ -35,18 +35,18 @@ def dual(lab: Lab, net: NetworkClient) -> NetworkClient:
 
 
 def both(task_id: str, number: int) -> Task:
-    """A task of the network with both families, at .NUMBER and ::NUMBER."""
+    """Returns a task whose addresses end in .NUMBER and ::NUMBER."""
     return Task(task_id, (TaskAddress(DUAL.id, f"10.0.1.{number}", f"fd00:1::{number}"),), DUAL.id)
 
 
 def web(*numbers: int) -> Service:
-    """A service of the tasks NUMBER."""
+    """Returns a service with the numbered tasks as its endpoints."""
     endpoints = tuple(Endpoint(f"t{n}", n, f"10.0.1.{n}", (f"host-{n}",), f"fd00:1::{n}") for n in numbers)
     return Service("id-web", "web", ("www",), "10.0.1.100", endpoints, vip6="fd00:1::100")
 
 
 def test_tasks_reach_each_other_in_both_families(lab: Lab, dual: NetworkClient) -> None:
-    """A task reaches another by either address and is seen under its own; it has no address but the given ones."""
+    """Source addresses are preserved in both families, and a task has only its assigned addresses."""
     made = dual.attach(both("a", 5))
     dual.attach(both("b", 6))
     lab.serve(lab.task_path("b"), "b", 80)
@@ -56,8 +56,8 @@ def test_tasks_reach_each_other_in_both_families(lab: Lab, dual: NetworkClient) 
     assert [line.split()[3] for line in listed.splitlines()] == ["fd00:1::5/128"]
 
 
-def test_a_network_can_do_without_ipv4(lab: Lab, dual: NetworkClient) -> None:
-    """Tasks of a network with IPv6 alone have no IPv4 address, reach each other and resolve names."""
+def test_ipv6_only_network(lab: Lab, dual: NetworkClient) -> None:
+    """Tasks on an IPv6-only network have no IPv4 address, but reach each other and resolve names."""
     dual.network_set(ONLY)
     made = [dual.attach(Task(name, (TaskAddress(ONLY.id, "", f"fd00:6::{name}"),), ONLY.id)) for name in "ab"]
     lab.serve(made[1], "b", 80)
@@ -70,8 +70,8 @@ def test_a_network_can_do_without_ipv4(lab: Lab, dual: NetworkClient) -> None:
     assert addresses(resolve(made[0], "web")) == []
 
 
-def test_networks_are_apart_and_dead_addresses_say_so(lab: Lab, dual: NetworkClient) -> None:
-    """No packet gets from one network into another; an address without a task answers at once."""
+def test_networks_are_isolated(lab: Lab, dual: NetworkClient) -> None:
+    """Connecting to an address on another network fails immediately."""
     twin = replace(DUAL, id="twin", name="twin")
     dual.network_set(twin)
     a = dual.attach(both("a", 5))
@@ -82,8 +82,8 @@ def test_networks_are_apart_and_dead_addresses_say_so(lab: Lab, dual: NetworkCli
     assert caught.value.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
-def test_a_task_cannot_borrow_an_address(lab: Lab, dual: NetworkClient) -> None:
-    """Packets under another IPv6 source than the task's own are dropped by its router."""
+def test_task_cannot_spoof_its_source_address(lab: Lab, dual: NetworkClient) -> None:
+    """The router drops packets whose IPv6 source is not the task's address."""
     a = dual.attach(both("a", 5))
     dual.attach(both("b", 6))
     lab.serve(lab.task_path("b"), "b", 90, kind="udp")
@@ -97,8 +97,8 @@ def test_a_task_cannot_borrow_an_address(lab: Lab, dual: NetworkClient) -> None:
             thief.recv(2048)
 
 
-def test_a_virtual_address_spreads_and_hides_no_client(lab: Lab, dual: NetworkClient) -> None:
-    """The IPv6 virtual address leads to all tasks, which see the client, and a task to itself."""
+def test_vip_balances_and_preserves_the_client_address(lab: Lab, dual: NetworkClient) -> None:
+    """An IPv6 VIP reaches every backend, including the caller itself, and other backends see the client's address."""
     a = dual.attach(both("t5", 5))
     for number in (6, 7):
         dual.attach(both(f"t{number}", number))
@@ -114,7 +114,7 @@ def test_a_virtual_address_spreads_and_hides_no_client(lab: Lab, dual: NetworkCl
 
 
 def test_a_published_port_answers_on_all_addresses_of_the_node(lab: Lab, dual: NetworkClient) -> None:
-    """Clients of both families reach a published port and keep their address; the node itself by [::1] too."""
+    """A published port preserves client addresses in both families, and the node can reach it at [::1]."""
     a = dual.attach(both("a", 5))
     lab.serve(a, "a", 80)
     ends = ("10.0.1.5", "fd00:1::5")
@@ -135,8 +135,8 @@ def test_a_published_port_answers_on_all_addresses_of_the_node(lab: Lab, dual: N
             ask(lab.node_path, not_there, 8081)
 
 
-def test_the_way_out_leads_through_the_node(lab: Lab, dual: NetworkClient) -> None:
-    """A task reaches the world by IPv6 under the node's address; one of an internal network is refused."""
+def test_outbound_traffic_is_masqueraded(lab: Lab, dual: NetworkClient) -> None:
+    """Outbound IPv6 connections use the node's address, and are rejected on an internal network."""
     inner = Network("inner", "inner", "", "", internal=True, subnet6="fd00:7::/64", gateway6="fd00:7::1")
     dual.network_set(inner)
     a = dual.attach(both("a", 5))
@@ -147,8 +147,8 @@ def test_the_way_out_leads_through_the_node(lab: Lab, dual: NetworkClient) -> No
         ask(b, CLIENT, 80)
 
 
-def test_a_task_leaves_by_the_network_that_has_the_family(lab: Lab, dual: NetworkClient) -> None:
-    """Where the default network has IPv4 alone, IPv6 goes out by another one of the task; each answers what it gets."""
+def test_default_route_is_chosen_per_family(lab: Lab, dual: NetworkClient) -> None:
+    """If the default network is IPv4-only, IPv6 uses another network. Both still accept connections."""
     dual.network_set(BACK)
     both_networks = (TaskAddress(BACK.id, "10.0.2.5"), TaskAddress(DUAL.id, "10.0.1.5", "fd00:1::5"))
     a = dual.attach(Task("a", both_networks, BACK.id))
@@ -162,7 +162,7 @@ def test_a_task_leaves_by_the_network_that_has_the_family(lab: Lab, dual: Networ
 
 
 def test_names_have_addresses_of_both_families(lab: Lab, dual: NetworkClient) -> None:
-    """A and AAAA answers, reverse lookups in ip6.arpa; a family that a name lacks is an empty answer, at once."""
+    """A, AAAA and ip6.arpa queries resolve. A query for a family that the name lacks gets an empty answer."""
     a = dual.attach(both("t5", 5))
     lone = Service("id-four", "four", (), "10.0.1.101", ())
     dual.services_set(DUAL.id, [web(5, 6), lone])
@@ -176,8 +176,8 @@ def test_names_have_addresses_of_both_families(lab: Lab, dual: NetworkClient) ->
     assert addresses(resolve(a, name, TYPE_PTR)) == ["6.web.front."]
 
 
-def test_udp_flows_of_a_gone_backend_are_forgotten(lab: Lab, dual: NetworkClient) -> None:
-    """A UDP client of the IPv6 virtual address goes on with the backend that is left."""
+def test_udp_flows_leave_a_removed_backend(lab: Lab, dual: NetworkClient) -> None:
+    """A UDP client of an IPv6 VIP moves to the remaining backend."""
     a = dual.attach(both("a", 9))
     for number in (5, 6):
         lab.serve(dual.attach(both(f"t{number}", number)), f"t{number}", 90, kind="udp")
@@ -187,7 +187,7 @@ def test_udp_flows_of_a_gone_backend_are_forgotten(lab: Lab, dual: NetworkClient
 
         def asked() -> bytes:
             client.send(b"?")
-            with contextlib.suppress(TimeoutError):  # an answer to a flow that was just forgotten is lost
+            with contextlib.suppress(TimeoutError):  # a reply is lost if its flow was just flushed
                 return client.recv(2048)
             return b""
 
@@ -196,8 +196,8 @@ def test_udp_flows_of_a_gone_backend_are_forgotten(lab: Lab, dual: NetworkClient
         assert until(lambda: b"t6" in asked())
 
 
-def test_what_is_removed_by_hand_is_repaired(lab: Lab, dual: NetworkClient) -> None:
-    """Addresses, routes, neighbours, rules, tables and elements of IPv6 come back with one pass, counted by kind."""
+def test_manual_changes_are_repaired(lab: Lab, dual: NetworkClient) -> None:
+    """One pass restores IPv6 addresses, routes, neighbours, rules, tables and elements, and counts the repairs."""
     a = dual.attach(both("t5", 5))
     lab.serve(a, "a", 80)
     dual.services_set(DUAL.id, [web(5)])
@@ -232,8 +232,8 @@ def test_what_is_removed_by_hand_is_repaired(lab: Lab, dual: NetworkClient) -> N
         assert ask(a, "fd00:1::100", 80)["name"] == "a", command
 
 
-def test_a_killed_process_takes_over(lab: Lab, dual: NetworkClient) -> None:
-    """After kill -9 nothing of IPv6 needs repair, and the next change finds what is there; all goes in the end."""
+def test_restart_adopts_ipv6_state(lab: Lab, dual: NetworkClient) -> None:
+    """After kill -9, the IPv6 state needs no repair and can still be changed and removed."""
     a = dual.attach(both("t5", 5))
     lab.serve(a, "a", 80)
     dual.services_set(DUAL.id, [web(5)])
@@ -255,8 +255,8 @@ def test_a_killed_process_takes_over(lab: Lab, dual: NetworkClient) -> None:
     assert "orn-" not in tool(lab.node_path, "ip", "link")
 
 
-def test_ipv4_alone_makes_nothing_of_ipv6(lab: Lab, net: NetworkClient) -> None:
-    """A node whose networks have IPv4 alone has no table of IPv6, does not forward it, and its tasks have none."""
+def test_ipv4_only_node_has_no_ipv6_state(lab: Lab, net: NetworkClient) -> None:
+    """IPv4-only networks create no IPv6 tables or addresses, and leave IPv6 forwarding off."""
     net.network_set(FRONT)
     a = net.attach(task("a", "10.0.1.5"))
     assert "ip6" not in tool(lab.node_path, "nft", "list", "tables")
@@ -266,7 +266,7 @@ def test_ipv4_alone_makes_nothing_of_ipv6(lab: Lab, net: NetworkClient) -> None:
 
 
 def test_forwarding_keeps_the_default_route_of_the_host(lab: Lab, net: NetworkClient) -> None:
-    """A host that has its address and way from router advertisements goes on listening to them."""
+    """The host still accepts router advertisements after forwarding is enabled."""
     tool(lab.node_path, "sysctl", "-qw", "net.ipv6.conf.out0.accept_ra=1")
     net.network_set(DUAL)
     assert tool(lab.node_path, "sysctl", "-n", "net.ipv6.conf.all.forwarding").strip() == "1"

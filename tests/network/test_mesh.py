@@ -1,4 +1,4 @@
-"""A published port on a node whose own tasks do not serve it. Both nodes run the shipped firewall."""
+"""The routing mesh: a published port on a node without local tasks. Both nodes run the shipped firewall."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ENTRY, HOME = "203.0.113.1", "203.0.113.2"
 
 @pytest.fixture
 def entry(lab: Lab) -> Iterator[Lab]:
-    """A node that publishes two ports of a service whose task is on the node at the other end of a wire."""
+    """Yields a node that publishes two ports of a service whose task runs on a second node."""
     home = Lab()
     try:
         lab.wire_to(home, ENTRY, HOME)
@@ -40,8 +40,8 @@ def entry(lab: Lab) -> Iterator[Lab]:
         home.close()
 
 
-def test_a_port_leads_to_another_node(entry: Lab) -> None:
-    """By TCP and by UDP the task answers, and sees the node that took the call."""
+def test_port_is_forwarded_to_another_node(entry: Lab) -> None:
+    """The task responds over TCP and UDP, and sees the entry node as its client."""
     expected = {"name": "web", "client": ENTRY}
     assert ask(entry.client_path, entry.NODE_ADDRESS, 8080) == expected
     with udp_socket(entry.client_path) as client:

@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 
 def mtus(path: str, *names: str) -> set[str]:
-    """The MTUs of links whose names begin so."""
+    """Returns the MTUs of the links with the given name prefixes."""
     lines = [line.split() for line in tool(path, "ip", "-o", "link", "show").splitlines()]
     return {words[words.index("mtu") + 1] for words in lines if words[1].startswith(names)}
 
 
-def test_an_mtu_changes_under_running_tasks(lab: Lab, net: NetworkClient) -> None:
-    """Every link of the network takes it over, up or down, connections go on, and other networks keep theirs."""
+def test_mtu_changes_while_tasks_run(lab: Lab, net: NetworkClient) -> None:
+    """Raising or lowering the MTU updates all of the network's links, keeps tasks reachable and affects no others."""
     wide = replace(FRONT, vni=4099, underlay=lab.NODE_ADDRESS)
     net.network_set(wide)
     net.network_set(BACK)
@@ -36,8 +36,8 @@ def test_an_mtu_changes_under_running_tasks(lab: Lab, net: NetworkClient) -> Non
         assert not net.reconcile()
 
 
-def test_an_mtu_that_somebody_changed_is_repaired(lab: Lab, net: NetworkClient) -> None:
-    """In the router and in the task, counted by kind."""
+def test_manual_mtu_change_is_repaired(lab: Lab, net: NetworkClient) -> None:
+    """Reconciliation restores the MTU in the router and in the task."""
     net.network_set(FRONT)
     path = net.attach(task("a", "10.0.1.5"))
     tool(path, "ip", "link", "set", "eth0", "mtu", "1000")

@@ -1,4 +1,4 @@
-"""Names as tasks see them, through the resolver at 127.0.0.11."""
+"""The DNS server at 127.0.0.11, as seen from tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 A, PTR, MX, AAAA, SRV = 1, 12, 15, 28, 33
-#: A question for example.com, behind its id.
+#: A query for example.com without its ID.
 _EXAMPLE = bytes.fromhex("01000001000000000000") + b"\7example\3com\0\0\1\0\1"
 NOERROR, SERVFAIL, NXDOMAIN = 0, 2, 3
 WEB = service("web", "10.0.1.2", ("w1", "10.0.1.11"), ("w2", "10.0.1.12"), aliases=("www",))
@@ -27,14 +27,14 @@ WEB = service("web", "10.0.1.2", ("w1", "10.0.1.11"), ("w2", "10.0.1.12"), alias
 
 @pytest.fixture
 def path(net: NetworkClient) -> str:
-    """A task that looks names up, in network "front" with service "web"."""
+    """Returns the namespace of a client task on network "front", which has a service called "web"."""
     net.network_set(FRONT)
     net.services_set("net1", [WEB])
     return net.attach(task("asker", "10.0.1.5"))
 
 
-def test_a_service_has_the_names_that_swarm_gives_it(path: str) -> None:
-    """The service's name and aliases are its VIP, tasks.NAME all its tasks, SLOT.NAME one of them."""
+def test_service_names_match_swarm(path: str) -> None:
+    """A service's name and aliases resolve to its VIP, tasks.NAME to all tasks, and SLOT.NAME to one task."""
     assert addresses(resolve(path, "web")) == ["10.0.1.2"]
     assert addresses(resolve(path, "www")) == ["10.0.1.2"]
     assert addresses(resolve(path, "web.front")) == ["10.0.1.2"]
@@ -44,31 +44,31 @@ def test_a_service_has_the_names_that_swarm_gives_it(path: str) -> None:
     assert addresses(resolve(path, "host-w1")) == ["10.0.1.11"]
 
 
-def test_names_are_found_in_any_spelling_and_by_tcp(path: str) -> None:
-    """Upper and lower case are the same, the answer repeats the question's spelling, TCP answers like UDP."""
+def test_names_are_case_insensitive_and_resolve_over_tcp(path: str) -> None:
+    """A mixed-case query over TCP resolves, and the response preserves its case."""
     answer = resolve(path, "WeB", tcp=True)
     assert addresses(answer) == ["10.0.1.2"]
     assert str(answer.q.qname) == "WeB."
     assert answer.rr[0].ttl == 5
 
 
-def test_a_known_name_without_such_records_is_empty_not_missing(path: str) -> None:
-    """AAAA and MX of a service's name answer NOERROR without records, at once."""
+def test_missing_record_type_returns_nodata(path: str) -> None:
+    """AAAA and MX queries for an IPv4 service return NOERROR without records."""
     for kind in (AAAA, MX):
         answer = resolve(path, "web", kind)
         assert answer.header.rcode == NOERROR
         assert answer.rr == []
 
 
-def test_addresses_have_names(path: str) -> None:
-    """A reverse lookup of a task's or service's address gives a name that leads back."""
+def test_reverse_lookup(path: str) -> None:
+    """A PTR query for a task or VIP returns a name that resolves to the same address."""
     assert str(resolve(path, "12.1.0.10.in-addr.arpa", PTR).rr[0].rdata) == "2.web.front."
     assert str(resolve(path, "2.1.0.10.in-addr.arpa", PTR).rr[0].rdata) == "web.front."
     assert addresses(resolve(path, "2.web.front")) == ["10.0.1.12"]
 
 
-def test_ports_of_a_service_are_found_by_number_and_name(net: NetworkClient, path: str) -> None:
-    """SRV gives port and name of each task, with its address; an unknown port of a service does not exist."""
+def test_srv_lookup_by_port_number_and_name(net: NetworkClient, path: str) -> None:
+    """SRV responses hold each task's port, name and address. An unknown port name returns NXDOMAIN."""
     net.service_patch("net1", replace(WEB, ports=(NamedPort("http", "tcp", 8000),)))
     for name, port in (("_80._tcp.web", 80), ("_HTTP._tcp.www.front", 8000)):
         answer = resolve(path, name, SRV)
@@ -85,8 +85,8 @@ def test_ports_of_a_service_are_found_by_number_and_name(net: NetworkClient, pat
     assert resolve(path, "_80._tcp.web").rr == []
 
 
-def test_an_answer_given_again_takes_turns_and_is_never_outdated(net: NetworkClient, path: str) -> None:
-    """The same question has every address in front in turn, and the new addresses at once after a change."""
+def test_cached_responses_rotate_and_are_never_stale(net: NetworkClient, path: str) -> None:
+    """Repeated queries rotate the addresses and reflect changes immediately."""
     first = {str(resolve(path, "tasks.web").rr[0].rdata) for _ in range(6)}
     assert first == {"10.0.1.11", "10.0.1.12"}
     for address in ("10.0.1.21", "10.0.1.22", "10.0.1.23"):
@@ -94,8 +94,8 @@ def test_an_answer_given_again_takes_turns_and_is_never_outdated(net: NetworkCli
         assert [addresses(resolve(path, "tasks.web")) for _ in range(3)] == 3 * [[address]]
 
 
-def test_a_task_may_serve_names_itself(net: NetworkClient, path: str, lab: Lab) -> None:
-    """A task that listens on 0.0.0.0:53 is asked by others, and still has its own names answered."""
+def test_task_can_run_its_own_dns_server(net: NetworkClient, path: str, lab: Lab) -> None:
+    """A task that listens on 0.0.0.0:53 receives queries from others and can still resolve names."""
     server = net.attach(task("server", "10.0.1.6"))
     lab.serve(server, "its own", 53, kind="udp")
     with udp_socket(path) as client:
@@ -105,13 +105,13 @@ def test_a_task_may_serve_names_itself(net: NetworkClient, path: str, lab: Lab) 
 
 
 def test_a_service_without_vip_answers_with_all_tasks(net: NetworkClient, path: str) -> None:
-    """In dnsrr mode the service's name stands for all its tasks."""
+    """In dnsrr mode, the service's name resolves to all of its tasks."""
     net.service_patch("net1", service("web", "", ("w1", "10.0.1.11"), ("w2", "10.0.1.12")))
     assert addresses(resolve(path, "web")) == ["10.0.1.11", "10.0.1.12"]
 
 
 def test_a_task_sees_the_names_of_its_networks_only(net: NetworkClient, path: str) -> None:
-    """A name of another network does not exist for a task; one that is in both sees both."""
+    """A name resolves only for tasks that are attached to its network."""
     net.network_set(BACK)
     net.service_patch("net2", service("db", "10.0.2.2", ("d1", "10.0.2.11")))
     both = net.attach(Task("both", (TaskAddress("net1", "10.0.1.6"), TaskAddress("net2", "10.0.2.6"))))
@@ -121,14 +121,14 @@ def test_a_task_sees_the_names_of_its_networks_only(net: NetworkClient, path: st
 
 
 def test_a_removed_service_has_no_name(net: NetworkClient, path: str) -> None:
-    """Names go with their service."""
+    """Removing a service removes its DNS records."""
     net.service_remove("net1", WEB.id)
     assert resolve(path, "web").header.rcode == NXDOMAIN
     assert resolve(path, "tasks.web").header.rcode != NOERROR
 
 
-def test_a_large_answer_is_cut_by_udp_and_whole_by_tcp(net: NetworkClient, path: str) -> None:
-    """What does not fit into 512 bytes is marked truncated by UDP and complete by TCP."""
+def test_large_response_is_truncated_only_over_udp(net: NetworkClient, path: str) -> None:
+    """A response over 512 bytes is truncated over UDP and complete over TCP."""
     members = [(f"w{number}", f"10.0.1.{number}") for number in range(10, 110)]
     net.service_patch("net1", service("web", "10.0.1.2", *members))
     cut, whole = resolve(path, "tasks.web"), resolve(path, "tasks.web", tcp=True)
@@ -137,14 +137,14 @@ def test_a_large_answer_is_cut_by_udp_and_whole_by_tcp(net: NetworkClient, path:
     assert len(whole.rr) == 100
 
 
-def test_without_upstream_single_words_do_not_exist_and_domains_fail(path: str) -> None:
-    """With no resolver on the node, an unknown word is NXDOMAIN and an unknown domain SERVFAIL."""
+def test_unknown_names_without_upstream_servers(path: str) -> None:
+    """Without upstream servers, an unknown single label returns NXDOMAIN and an unknown domain SERVFAIL."""
     assert resolve(path, "nothing").header.rcode == NXDOMAIN
     assert resolve(path, "example.com").header.rcode == SERVFAIL
 
 
 def test_garbage_is_dropped_and_counted(net: NetworkClient, path: str) -> None:
-    """Packets that are no queries get no answer, are counted, and do no harm."""
+    """Malformed packets are counted and do not affect later queries."""
     with inside(path):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
@@ -155,7 +155,7 @@ def test_garbage_is_dropped_and_counted(net: NetworkClient, path: str) -> None:
 
 
 class UpstreamServer:
-    """A name server of the outside world: answers with 198.51.100.7, or not at all, or with a failure."""
+    """An external name server that answers with 198.51.100.7, fails or stays silent, depending on ``mode``."""
 
     def __init__(self, namespace: str, address: str) -> None:
         with inside(namespace):
@@ -191,22 +191,22 @@ class UpstreamServer:
 
 @pytest.fixture
 def upstream(lab: Lab) -> Iterator[UpstreamServer]:
-    """A name server in the outside world, which the node uses second after a port that refuses."""
+    """Yields the node's second name server. The first one refuses connections."""
     lab.resolv_conf.write_text(f"nameserver 127.0.0.1\nnameserver {lab.CLIENT_ADDRESS}\n")
     server = UpstreamServer(lab.client_path, lab.CLIENT_ADDRESS)
     yield server
     server.close()
 
 
-def test_unknown_names_are_asked_of_the_nodes_resolvers(upstream: UpstreamServer, path: str) -> None:
-    """A name that is not ours goes to the node's resolvers, past one that is dead; ours never leave the node."""
+def test_only_external_names_are_forwarded(upstream: UpstreamServer, path: str) -> None:
+    """External names are forwarded, skipping a dead server. Service names never leave the node."""
     assert addresses(resolve(path, "example.com")) == ["198.51.100.7"]
     resolve(path, "web")
     assert upstream.seen == ["example.com."]
 
 
-def test_a_task_may_have_name_servers_of_its_own(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:
-    """They are reached as the task reaches them: one in its network, or outside; names of services stay ours."""
+def test_task_can_have_custom_name_servers(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:
+    """Custom servers work inside and outside the task's network, and service names still resolve locally."""
     inner = net.attach(task("names", "10.0.1.6"))
     server = UpstreamServer(inner, "10.0.1.6")
     try:
@@ -219,8 +219,8 @@ def test_a_task_may_have_name_servers_of_its_own(upstream: UpstreamServer, net: 
     assert (server.seen, upstream.seen) == (["own.example."], ["far.example."])
 
 
-def test_more_questions_than_allowed_fail_at_once(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:
-    """While 256 questions of a task hang at a silent resolver the next is refused at once, other tasks are served."""
+def test_forwarded_queries_are_limited_per_task(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:
+    """With 256 queries in flight, a task's next query fails immediately while other tasks are still served."""
     upstream.mode = "silent"
     other = net.attach(task("other", "10.0.1.6"))
     with udp_socket(path, 10) as client:
@@ -234,14 +234,14 @@ def test_more_questions_than_allowed_fail_at_once(upstream: UpstreamServer, net:
     assert net.stats()["dns_queries"]["overload"] == 1
 
 
-def test_a_failing_resolver_is_reported_as_such(upstream: UpstreamServer, path: str) -> None:
-    """SERVFAIL of the last resolver reaches the task."""
+def test_upstream_failure_is_passed_on(upstream: UpstreamServer, path: str) -> None:
+    """The task receives the last server's SERVFAIL."""
     upstream.mode = "fail"
     assert resolve(path, "example.com").header.rcode == SERVFAIL
 
 
 def test_local_names_never_wait_for_upstream(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:
-    """While queries hang at a silent resolver, names of services are answered; the hanging ones end in SERVFAIL."""
+    """Service names resolve while a query to a silent server is pending. That query ends in SERVFAIL."""
     upstream.mode = "silent"
     with inside(path):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -256,16 +256,16 @@ def test_local_names_never_wait_for_upstream(upstream: UpstreamServer, net: Netw
     assert net.stats()["dns_queries"]["timeout"] == 1
 
 
-def test_tasks_of_internal_networks_ask_nobody_outside(upstream: UpstreamServer, net: NetworkClient) -> None:
-    """The resolver is no way out of an internal network."""
+def test_internal_networks_do_not_forward_queries(upstream: UpstreamServer, net: NetworkClient) -> None:
+    """Tasks cannot use DNS to send data out of an internal network."""
     net.network_set(Network("net1", "front", "10.0.1.0/24", "10.0.1.1", internal=True))
     inner = net.attach(task("inner", "10.0.1.5"))
     assert resolve(inner, "example.com").header.rcode == NXDOMAIN
     assert upstream.seen == []
 
 
-def test_names_prefer_the_own_stack(net: NetworkClient) -> None:
-    """Every form of a shared name means the own stack's service, even if that has no tasks or is on another network."""
+def test_names_resolve_to_the_same_stack_first(net: NetworkClient) -> None:
+    """A shared name resolves within the task's stack, even if that service has no tasks or is on another network."""
     net.network_set(FRONT)
     net.network_set(BACK)
     own = replace(service("a_db", "10.0.2.2", ("a1", "10.0.2.11"), aliases=("db", "sql")), stack_id="a")

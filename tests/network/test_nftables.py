@@ -1,4 +1,4 @@
-"""What the kernel makes of batches of changes to its packet filter."""
+"""Batches of nftables changes, applied by the real kernel."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ PLACES = ElementSet("places", (TYPE_IPV4_ADDR, TYPE_INET_SERVICE), (TYPE_IPV4_AD
 
 @pytest.fixture
 def nftables(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nftables]:
-    """A namespace's packet filter, with an empty map ``places`` in our table, and as small a buffer as hosts allow."""
-    monkeypatch.setattr("orch_network.kernel.netlink._BUFFER_BYTES", 212_992)  # net.core.wmem_max, unless changed
+    """Yields a table with an empty map, accessed through a socket with the kernel's default buffer limit."""
+    monkeypatch.setattr("orch_network.kernel.netlink._BUFFER_BYTES", 212_992)  # the default net.core.wmem_max
     with inside(lab.client_path):
         made = Nftables()
     install(made, Ruleset(chains=((Chain("user"), None),), sets=(PLACES,)))
@@ -32,8 +32,8 @@ def nftables(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nftables]:
     made.close()
 
 
-def test_a_batch_is_made_whole_or_not_at_all(nftables: Nftables) -> None:
-    """An error in its middle is raised, undoes what stood before it, and does not touch the next batch."""
+def test_batch_is_atomic(nftables: Nftables) -> None:
+    """An error in the middle of a batch rolls it back and does not affect the next batch."""
     good = {b"\1" * 8: b"\2" * 4}
     batch = nftables.batch("try")
     batch.add_elements(TABLE, PLACES.name, good)
@@ -51,7 +51,7 @@ def test_a_batch_is_made_whole_or_not_at_all(nftables: Nftables) -> None:
 
 
 def test_more_elements_than_a_message_can_hold_are_repaired(nftables: Nftables) -> None:
-    """All lost at once, as those of a thousand services after ``nft flush ruleset``."""
+    """A large map is restored after it loses all elements, as happens with ``nft flush ruleset``."""
     wanted = {number.to_bytes(8, "big"): number.to_bytes(4, "big") for number in range(30_000)}
     assert repair_elements(nftables, {PLACES.name: wanted}) == ["30000 elements of places differed"]
     assert repair_elements(nftables, {PLACES.name: wanted}) == []

@@ -1,4 +1,4 @@
-"""The proxy: run by the keeper when a port asks for it, in front of the balancer, over real connections."""
+"""The proxy, run by a real keeper and tested with real connections."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Node:
     net: NetworkClient
 
     def proxies(self) -> list[int]:
-        """Pids of its proxy; the node's own by its folder."""
+        """Returns the PIDs of this node's proxies, identified by their directory argument."""
         folder = f"{self.lab.root}/proxy".encode()
         found = []
         for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -58,13 +58,13 @@ class Node:
         return found
 
     def publish(self, version: int = 2, published: int = 8080) -> None:
-        """Publish the web server's port, through the proxy, and wait until that listens."""
+        """Publishes the web server's port through the proxy and waits until it is open."""
         port = PublishedPort("tcp", published, "net1", "id-web", 80, endpoints=(WEB,), proxy_protocol=version)
         self.net.port_patch(port)
         until(lambda: self.is_open(published))
 
     def is_open(self, port: int) -> bool:
-        """Whether somebody listens at a port of the node."""
+        """Returns whether a port on the node has a listener."""
         listening = subprocess.run(
             ["nsenter", f"--net={self.lab.node_path}", "--", "ss", "-Hltn", f"sport = {port}"],
             check=True,
@@ -74,7 +74,7 @@ class Node:
         return bool(listening.stdout)
 
     def connect(self, port: int = 8080) -> socket.socket:
-        """A client from another host."""
+        """Connects to the node from another host."""
         with inside(self.lab.client_path):
             client = socket.socket()
         client.settimeout(20)
@@ -88,7 +88,7 @@ class Node:
 
 @pytest.fixture
 def node(lab: Lab) -> Iterator[Node]:
-    """A node with a web server's task, nothing published yet."""
+    """Yields a node with a web task and no published ports."""
     python = [sys.executable, "-I", "-m"]
     network = [*python, "orch_network.netd", "--root", str(lab.root), "--node", "test"]
     network += ["--resolv-conf", str(lab.resolv_conf)]
@@ -108,7 +108,7 @@ def node(lab: Lab) -> Iterator[Node]:
 
 
 def server(node: Node) -> socket.socket:
-    """A listening socket of the web server's task."""
+    """Returns a listening socket in the web task."""
     with inside(node.lab.task_path("web")):
         return socket.create_server(("", 80))
 
@@ -120,8 +120,8 @@ def read_all(sock: socket.socket) -> bytes:
     return data
 
 
-def test_a_task_is_told_who_calls(node: Node) -> None:
-    """The header names the client and the address that it called, in the version that the port asks for."""
+def test_task_receives_the_client_address(node: Node) -> None:
+    """The header holds the source and destination addresses in the configured protocol version."""
     assert not node.proxies(), "nobody needs a proxy yet"
     with server(node) as web:
         for version in (1, 2):
@@ -141,8 +141,8 @@ def test_a_task_is_told_who_calls(node: Node) -> None:
                 assert told[24:] == own_port.to_bytes(2, "big") + (8080).to_bytes(2, "big") + b"hello"
 
 
-def test_both_directions_end_on_their_own(node: Node) -> None:
-    """A client that has said all still gets its answer; megabytes pass unchanged, also to one who reads late."""
+def test_half_closed_connections_are_relayed(node: Node) -> None:
+    """A client that has finished sending still receives the response, and large transfers arrive intact."""
     node.publish()
     sent = os.urandom(5 * MIB)
     with server(node) as web, node.connect() as client:
@@ -161,7 +161,7 @@ def test_both_directions_end_on_their_own(node: Node) -> None:
 
 
 def test_a_reset_is_passed_on(node: Node) -> None:
-    """A task that breaks a connection off, and one that is not there, are a reset for the client."""
+    """The client gets a reset if the task aborts the connection or is not listening."""
     node.publish()
     with server(node) as web, node.connect() as client:
         accepted, _ = web.accept()
@@ -169,29 +169,29 @@ def test_a_reset_is_passed_on(node: Node) -> None:
         accepted.close()
         with pytest.raises(ConnectionResetError):
             client.recv(1)
-    with pytest.raises(ConnectionResetError), node.connect() as client:  # it may come before the connect returns
+    with pytest.raises(ConnectionResetError), node.connect() as client:  # the reset may arrive during connect
         client.recv(1)
 
 
-def test_a_killed_proxy_refuses_nobody(node: Node) -> None:
-    """A client that comes while the proxy is dead waits for the next one."""
+def test_proxy_crash_refuses_no_connections(node: Node) -> None:
+    """A client that connects while the proxy is down is served by its successor."""
     node.publish()
     with server(node) as web:
         (victim,) = node.proxies()
-        os.kill(victim, signal.SIGSTOP)  # so that nobody can have taken the client before the end
+        os.kill(victim, signal.SIGSTOP)  # prevents it from accepting the client before it is killed
         with node.connect() as client:
             os.kill(victim, signal.SIGKILL)
             web.settimeout(20)
             accepted, _ = web.accept()
             with accepted:
-                accepted.recv(28, socket.MSG_WAITALL)  # who closes with something unread resets the connection
+                accepted.recv(28, socket.MSG_WAITALL)  # closing with unread data would send a reset
                 accepted.sendall(b"here")
             assert read_all(client) == b"here"
         assert victim not in node.proxies()
 
 
-def test_the_proxy_ends_with_the_last_port_that_needs_it(node: Node) -> None:
-    """A port that no longer asks for it is the kernel's again; without any there is no proxy."""
+def test_proxy_exits_when_no_port_needs_it(node: Node) -> None:
+    """A port without the PROXY protocol reverts to NAT, and the proxy exits when the last port is removed."""
     node.publish(published=8080)
     node.publish(published=8081)
     node.lab.serve(node.lab.task_path("web"), "web", 80)
@@ -208,8 +208,8 @@ def test_the_proxy_ends_with_the_last_port_that_needs_it(node: Node) -> None:
     assert len(node.proxies()) == 1
 
 
-def test_a_port_of_a_network_without_ipv6_answers_at_it(node: Node) -> None:
-    """At the node's IPv6 addresses, ::1 among them; by IPv4 the kernel passes clients on as they are."""
+def test_ipv6_clients_reach_an_ipv4_only_network(node: Node) -> None:
+    """The proxy serves IPv6 clients, while IPv4 clients use NAT and keep their address."""
     node.lab.serve(node.lab.task_path("web"), "web", 80)
     node.net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=(WEB,)))
     until(lambda: node.proxies() and node.is_open(8080))
@@ -218,7 +218,7 @@ def test_a_port_of_a_network_without_ipv6_answers_at_it(node: Node) -> None:
 
 
 def test_an_outdated_proxy_drains_its_connections(node: Node) -> None:
-    """Only an outdated process is replaced. The old proxy serves its connections to their end, and then exits."""
+    """Only an outdated process is replaced. The old proxy exits after its connections have closed."""
     node.publish()
     root = Path(node.lab.root)
     with server(node) as web, node.connect() as client:

@@ -1,4 +1,4 @@
-"""Tasks have CAP_NET_RAW by default. Hand-made packets must stay inside the same boundaries as ordinary ones."""
+"""Tasks have CAP_NET_RAW by default. Crafted packets must stay within the same boundaries as ordinary ones."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def capture(namespace: str) -> Iterator[list[bytes]]:
 
 
 def is_reachable(namespace: str, address: str) -> bool:
-    """Whether an address answers a ping. A new link drops packets until the kernel has activated it."""
+    """Returns whether an address replies to a ping. A new link drops packets until the kernel activates it."""
     try:
         return ping(namespace, address, timeout_s=0.2) == address
     except TimeoutError:
@@ -103,7 +103,10 @@ def _vxlan_packet(vni: int, node: str, source: str, destination: str) -> bytes:
 
 
 def test_a_task_cannot_send_into_another_overlay(lab: Lab, net: NetworkClient) -> None:
-    """A task reaches the overlay port of no node, also after the port changes. Firewalls would take it for its node."""
+    """A task cannot reach any node's overlay port, even after the port changes.
+
+    Firewalls would mistake such packets for traffic from the task's node.
+    """
     other = Network("other", "other", "10.0.9.0/24", "10.0.9.1", vni=4711, underlay=lab.NODE_ADDRESS)
     packet = _vxlan_packet(other.vni, lab.NODE_ADDRESS, "10.0.9.6", "10.0.9.5")
     for port in (limits.VXLAN_PORT, 7789):

@@ -1,4 +1,4 @@
-"""What the network process promises about crashes, drift and leaks."""
+"""The network process recovers from crashes and drift, and leaks nothing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PORT = PublishedPort("tcp", 8080, "net1", WEB.id, 80, endpoints=("10.0.1.10", "1
 
 
 def _stack(lab: Lab, net: NetworkClient) -> None:
-    """Two tasks of a published service, and one that calls it."""
+    """Creates a published service with two tasks, and a client task."""
     net.network_set(FRONT)
     net.attach(task("client", "10.0.1.5"))
     for task_id, address in (("web0", "10.0.1.10"), ("web1", "10.0.1.11")):
@@ -46,13 +46,13 @@ def _check_stack(lab: Lab) -> None:
 
 
 def _links(path: str) -> list[str]:
-    """The links of a namespace, those of tasks by their ids; without those that wait for a task."""
+    """Returns a namespace's links, naming task links by task ID and omitting pooled ones."""
     links = json.loads(tool(path, "ip", "-j", "link"))
     return [link.get("ifalias", link["ifname"]) for link in links if "ifalias" in link or link["ifname"][:2] != "t-"]
 
 
-def test_traffic_goes_on_without_the_process_and_a_restart_changes_nothing(lab: Lab, net: NetworkClient) -> None:
-    """Kill -9 stops no traffic; the next start finds nothing to repair but the sockets that died with it."""
+def test_restart_does_not_interrupt_traffic(lab: Lab, net: NetworkClient) -> None:
+    """Traffic continues after kill -9, and the next process only has to recreate the DNS sockets."""
     _stack(lab, net)
     before = tool(lab.router_path("net1"), "nft", "-s", "list", "ruleset")
     lab.kill()
@@ -66,8 +66,8 @@ def test_traffic_goes_on_without_the_process_and_a_restart_changes_nothing(lab: 
     assert tool(lab.router_path("net1"), "nft", "-s", "list", "ruleset") == before
 
 
-def test_kill_at_any_moment_of_attach_and_detach_leaves_a_node_that_converges(lab: Lab) -> None:
-    """Ten kills among hundreds of attaches and detaches: what was acknowledged is there, what is not wanted is gone."""
+def test_node_converges_after_kills_during_attach_and_detach(lab: Lab) -> None:
+    """After ten kills, all acknowledged tasks exist and all detached tasks are gone."""
     lab.start()
     wanted: set[int] = set()
     net = lab.connect()
@@ -92,7 +92,7 @@ def test_kill_at_any_moment_of_attach_and_detach_leaves_a_node_that_converges(la
         lab.netd.wait()
         lab.start()
         net = lab.connect()
-        # The interrupted request may or may not have happened: it is asked again, as the agent would.
+        # The interrupted request may or may not have taken effect. Retry it, as the agent would.
         if number in wanted:
             net.detach(f"t{number}")
             wanted.discard(number)
@@ -161,8 +161,8 @@ def _uplink(lab: Lab) -> str:
 
 
 @pytest.mark.parametrize("name", BREAKAGES)
-def test_what_is_broken_by_hand_is_repaired_and_counted(lab: Lab, net: NetworkClient, name: str) -> None:
-    """Whatever someone deletes from the kernel, the next pass restores it and counts it; the one after is idle."""
+def test_manual_changes_are_repaired_and_counted(lab: Lab, net: NetworkClient, name: str) -> None:
+    """One pass restores and counts any deleted kernel object, and the next pass finds nothing."""
     _stack(lab, net)
     assert net.reconcile() == []
     break_it, kind = BREAKAGES[name]
@@ -176,8 +176,8 @@ def test_what_is_broken_by_hand_is_repaired_and_counted(lab: Lab, net: NetworkCl
     _check_stack(lab)
 
 
-def test_a_lost_router_is_built_anew_at_start(lab: Lab, net: NetworkClient) -> None:
-    """If every namespace was lost while the process was down, the next start makes what is wanted again."""
+def test_lost_namespaces_are_recreated_at_startup(lab: Lab, net: NetworkClient) -> None:
+    """Namespaces that were lost while the process was down are recreated when it starts."""
     _stack(lab, net)
     lab.kill()
     for path in (lab.root / "netns").iterdir():
@@ -190,8 +190,8 @@ def test_a_lost_router_is_built_anew_at_start(lab: Lab, net: NetworkClient) -> N
         assert addresses(resolve(lab.task_path("client"), "web")) == ["10.0.1.2"]
 
 
-def test_a_hundred_tasks_come_and_go_and_leave_nothing(lab: Lab, net: NetworkClient) -> None:
-    """After 100 attaches and detaches no link, route, mount or file of them is left, and nothing needs repair."""
+def test_attach_and_detach_leak_nothing(lab: Lab, net: NetworkClient) -> None:
+    """Attaching and detaching 100 tasks leaves no link, route, mount or journal entry behind."""
     net.network_set(FRONT)
     base = _links(lab.router_path("net1"))
     for number in range(100):
@@ -205,8 +205,8 @@ def test_a_hundred_tasks_come_and_go_and_leave_nothing(lab: Lab, net: NetworkCli
     assert WantedStore(str(lab.root / "wanted"), lambda _line, _failure: None).names() == ["network+net1"]
 
 
-def test_an_address_moves_to_the_next_task_at_once(lab: Lab, net: NetworkClient) -> None:
-    """A task that gets the address of one just detached answers there, whatever is still left of the old one."""
+def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None:
+    """A new task is reachable at a released address, even while the old task's namespace lingers."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     for number in range(5):
@@ -217,7 +217,7 @@ def test_an_address_moves_to_the_next_task_at_once(lab: Lab, net: NetworkClient)
 
 
 def test_shutdown_removes_every_trace(lab: Lab, net: NetworkClient) -> None:
-    """After shutdown with removal the node has the links, tables, mounts and files that it had before."""
+    """Shutdown with ``remove`` restores the node's original links, tables, mounts and files."""
     _stack(lab, net)
     net.network_set(BACK)
     net.shutdown(remove=True)
@@ -230,7 +230,7 @@ def test_shutdown_removes_every_trace(lab: Lab, net: NetworkClient) -> None:
 
 
 def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> None:
-    """Rules in chain "user" see the traffic of networks and stay through repairs and restarts."""
+    """Rules in chain "user" apply to task traffic and survive repairs and restarts."""
     _stack(lab, net)
     tool(
         lab.node_path,
@@ -250,7 +250,7 @@ def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> N
 
 
 def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: NetworkClient) -> None:
-    """A chain of others whose policy drops forwarded packets is named in the status with what to do."""
+    """The status names any foreign chain whose policy drops forwarded packets."""
     assert net.status()["firewalls"] == []
     tool(
         lab.node_path,
@@ -261,10 +261,10 @@ def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: Netw
     assert "chain f of table ip other drops forwarded packets" in warning
 
 
-def test_one_process_per_node_and_per_folder(lab: Lab, net: NetworkClient) -> None:
-    """A second process for the same node or the same folder refuses to start and says why.
+def test_one_process_per_node_and_directory(lab: Lab, net: NetworkClient) -> None:
+    """A second process for the same node or directory refuses to start and explains why.
 
-    The one has one thread, as it enters namespaces: others would stay behind.
+    The process is also single-threaded, because switching namespaces affects only the calling thread.
     """
     net.network_set(FRONT)
     net.attach(task("t5", "10.0.1.5"))
@@ -273,15 +273,15 @@ def test_one_process_per_node_and_per_folder(lab: Lab, net: NetworkClient) -> No
     command = list(map(str, lab.netd.args))  # type: ignore[arg-type]
     again = subprocess.run(command, capture_output=True, text=True, check=False)
     assert again.returncode == 1
-    assert "another network process runs with --root" in again.stderr
+    assert "another network process is running with --root" in again.stderr
     command[command.index("--root") + 1] = str(lab.root / "second")
     again = subprocess.run(command, capture_output=True, text=True, check=False)
     assert again.returncode == 1
     assert "in this network namespace" in again.stderr
 
 
-def test_the_keeper_holds_sockets_over_a_restart(lab: Lab) -> None:
-    """With a keeper, a query and a connection made while the process is down are answered by the next one."""
+def test_keeper_holds_sockets_across_a_restart(lab: Lab) -> None:
+    """With a keeper, the next process serves queries and connections that arrived during the restart."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     keeper = _Keeper(ours)
     lab.start(keeper=theirs)
@@ -309,7 +309,7 @@ def test_the_keeper_holds_sockets_over_a_restart(lab: Lab) -> None:
 
 
 class _Keeper:
-    """The keeper's part of the fd store, as its protocol describes it."""
+    """A minimal implementation of the keeper's file descriptor store."""
 
     def __init__(self, channel: socket.socket) -> None:
         self.stored: dict[str, int] = {}
@@ -349,7 +349,7 @@ class _Keeper:
 
 
 def test_bad_requests_are_refused_and_change_nothing(lab: Lab, net: NetworkClient) -> None:
-    """Each request that cannot be right gets an error of its kind that names the cause; nothing of it stays."""
+    """Each invalid request gets the right kind of error, which names the cause, and has no effect."""
     net.network_set(FRONT)
     net.attach(task("a", "10.0.1.5"))
     refused: list[tuple[type[NetworkFailure], str, dict[str, object]]] = [
@@ -357,14 +357,14 @@ def test_bad_requests_are_refused_and_change_nothing(lab: Lab, net: NetworkClien
         (InvalidRequest, "unknown key 'extra'", {"op": "status", "extra": 1}),
         (InvalidRequest, "is not an IPv4 subnet", {"op": "network_set", "network": _network(subnet="10.0.1.0")}),
         (InvalidRequest, "not a host address", {"op": "network_set", "network": _network(gateway="10.9.9.9")}),
-        (InvalidRequest, "is not an id", {"op": "detach", "task_id": "../../etc"}),
+        (InvalidRequest, "is not a valid ID", {"op": "detach", "task_id": "../../etc"}),
         (UnknownObject, "network net9", {"op": "attach", "task": _task("b", "net9", "10.0.1.6")}),
-        (InvalidRequest, "is not a task's address", {"op": "attach", "task": _task("b", "net1", "10.7.0.6")}),
-        (InvalidRequest, "is not a task's address", {"op": "attach", "task": _task("b", "net1", "10.0.1.1")}),
+        (InvalidRequest, "is not a valid task address", {"op": "attach", "task": _task("b", "net1", "10.7.0.6")}),
+        (InvalidRequest, "is not a valid task address", {"op": "attach", "task": _task("b", "net1", "10.0.1.1")}),
         (Conflict, "belongs to task a", {"op": "attach", "task": _task("b", "net1", "10.0.1.5")}),
-        (Conflict, "attached with other addresses", {"op": "attach", "task": _task("a", "net1", "10.0.1.7")}),
+        (Conflict, "attached with different addresses", {"op": "attach", "task": _task("a", "net1", "10.0.1.7")}),
         (Conflict, "has 1 tasks", {"op": "network_remove", "id": "net1"}),
-        (Conflict, "exists with other settings", {"op": "network_set", "network": _network(subnet="10.0.0.0/16")}),
+        (Conflict, "exists with different settings", {"op": "network_set", "network": _network(subnet="10.0.0.0/16")}),
     ]
     before = sorted(path.name for path in lab.root.rglob("*"))
     for kind, part, arguments in refused:
@@ -383,7 +383,7 @@ def _task(task_id: str, network_id: str, address: str) -> dict[str, object]:
 
 
 def test_a_removed_network_leaves_no_namespace(lab: Lab, net: NetworkClient) -> None:
-    """The mount of its router goes with it."""
+    """Removing a network unmounts its router's namespace."""
     net.network_set(FRONT)
     assert Path(lab.router_path("net1")).exists()
     net.network_remove("net1")

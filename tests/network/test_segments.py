@@ -1,4 +1,4 @@
-"""Networks whose tasks stand on the wire of one of the node's interfaces: macvlan, and VLANs made for it."""
+"""Direct networks: macvlan on a host interface or on a VLAN that orch creates."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def links(path: str) -> str:
     return tool(path, "ip", "-o", "link", "show")
 
 
-def test_tasks_stand_on_the_wire(lab: Lab, net: NetworkClient) -> None:
-    """A task has an address of the wire's subnet, speaks there without the node between, and has names."""
+def test_tasks_join_the_lan(lab: Lab, net: NetworkClient) -> None:
+    """Tasks use their LAN addresses without NAT and can resolve service names."""
     net.network_set(LAN)
     first = net.attach(task("a", "192.0.2.50", LAN))
     net.attach(task("b", "192.0.2.51", LAN))
@@ -39,8 +39,8 @@ def test_tasks_stand_on_the_wire(lab: Lab, net: NetworkClient) -> None:
     assert "default via 192.0.2.2" in tool(first, "ip", "route")
 
 
-def test_an_internal_network_on_a_wire_has_no_way_out(lab: Lab, net: NetworkClient) -> None:
-    """Neighbours are reached, and there is no default route."""
+def test_internal_network_has_no_default_route(lab: Lab, net: NetworkClient) -> None:
+    """A task on an internal network reaches its LAN neighbours but has no default route."""
     inner = Network("in", "in", "192.0.2.0/24", "192.0.2.2", internal=True, wire=Wire("macvlan", "out0", "bridge"))
     net.network_set(inner)
     path = net.attach(Task("a", (TaskAddress("in", "192.0.2.50"),)))
@@ -49,8 +49,8 @@ def test_an_internal_network_on_a_wire_has_no_way_out(lab: Lab, net: NetworkClie
     assert "default" not in tool(path, "ip", "route", "show", "table", "all")
 
 
-def test_a_task_on_a_wire_and_in_a_routed_network(lab: Lab, net: NetworkClient) -> None:
-    """Each network is reached over its own interface, under the address there."""
+def test_task_on_a_direct_and_a_routed_network(lab: Lab, net: NetworkClient) -> None:
+    """Each network is reached through its own interface and source address."""
     net.network_set(FRONT)
     net.network_set(LAN)
     both = Task("a", (TaskAddress(FRONT.id, "10.0.1.5"), TaskAddress("lan", "192.0.2.50")), FRONT.id)
@@ -64,7 +64,7 @@ def test_a_task_on_a_wire_and_in_a_routed_network(lab: Lab, net: NetworkClient) 
 
 
 def test_an_address_is_free_when_its_task_is_detached(lab: Lab, net: NetworkClient) -> None:
-    """The next task answers under it, though the first one's namespace is still held by somebody."""
+    """A new task can use the address even while a process holds the old task's namespace open."""
     net.network_set(LAN)
     old = net.attach(task("a", "192.0.2.50", LAN))
     with subprocess.Popen(["nsenter", f"--net={old}", "--", "sleep", "60"]) as lingering:
@@ -77,8 +77,8 @@ def test_an_address_is_free_when_its_task_is_detached(lab: Lab, net: NetworkClie
     assert ask(lab.client_path, "192.0.2.50", 80)["name"] == "b"
 
 
-def test_a_vlan_is_made_with_its_network_and_goes_with_it(lab: Lab, net: NetworkClient) -> None:
-    """The node's interface out0.7 is there as long as a network needs it, also after a restart; an operator's stays."""
+def test_vlan_is_created_and_removed_with_its_network(lab: Lab, net: NetworkClient) -> None:
+    """A VLAN interface exists while a network needs it, across restarts. The operator's own VLANs are kept."""
     need_kind("vlan")
     for words in (
         ["link", "add", "link", "out0", "name", "out0.7", "type", "vlan", "id", "7"],
@@ -108,12 +108,12 @@ def test_a_vlan_is_made_with_its_network_and_goes_with_it(lab: Lab, net: Network
     assert "out0.8" in links(lab.node_path)
 
 
-def test_an_interface_that_is_not_there(lab: Lab, net: NetworkClient) -> None:
-    """Attaching says which one is missing, and leaves nothing."""
+def test_missing_parent_interface_is_reported(lab: Lab, net: NetworkClient) -> None:
+    """The error names the missing interface, and the failed attach leaves nothing behind."""
     net.network_set(Network("x", "x", "192.0.2.0/24", "192.0.2.2", wire=Wire("macvlan", "no0", "bridge")))
     with pytest.raises(Conflict, match="no interface no0"):
         net.attach(Task("a", (TaskAddress("x", "192.0.2.50"),), "x"))
     assert not net.reconcile()
-    with pytest.raises(NetworkFailure, match="not known"):
+    with pytest.raises(NetworkFailure, match="unknown driver"):
         net.network_set(Network("y", "y", "192.0.2.0/24", "192.0.2.2", wire=Wire("macvlan", "out0", "fast")))
     assert lab.netd is not None

@@ -13,7 +13,7 @@ from orch_network.protocol import Task, TaskAddress
 
 
 def test_running_tasks_reach_an_added_subnet(lab: Lab, net: NetworkClient) -> None:
-    """Old and new tasks reach each other and the outside at once, also if the default route is on another network."""
+    """Old and new tasks can communicate immediately, even if the default route is on another network."""
     net.network_set(FRONT)
     net.network_set(BACK)
     old = net.attach(Task("old", (TaskAddress(BACK.id, "10.0.2.5"), TaskAddress(FRONT.id, "10.0.1.5")), BACK.id))

@@ -1,6 +1,6 @@
-"""Tasks and their surroundings: the LAN, the host's firewall, and connection tracking timeouts.
+"""Interaction with the host's environment: the LAN, the firewall and connection tracking timeouts.
 
-The lab's client namespace plays the LAN. It has no route to anywhere else.
+The lab's client namespace acts as the LAN. It has no route to anywhere else.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ WEB, VIP = ("10.0.1.10", "fd00:1::10"), "10.0.1.2"
 
 @pytest.fixture(autouse=True)
 def _site(lab: Lab, net: NetworkClient) -> None:
-    """Tasks `web` and `client` on a dual-stack network. Port 8080 leads to port 80 of `web`."""
+    """Creates tasks `web` and `client` on a dual-stack network, and publishes port 80 of `web` as 8080."""
     for path, address in ((lab.node_path, NODE6), (lab.client_path, LAN6)):
         tool(path, "ip", "address", "add", f"{address}/64", "dev", "out0", "nodad")
         tool(path, "ip", "address", "add", f"fe80::{address[-1]}/64", "dev", "out0", "nodad")
@@ -43,7 +43,7 @@ def _site(lab: Lab, net: NetworkClient) -> None:
 
 
 def answer(path: str, address: str, port: int, timeout_s: float = 3.0) -> str:
-    """The name of the server that answers; empty if none does."""
+    """Returns the name of the server that responds, or "" if none does."""
     with contextlib.suppress(OSError):
         return ask(path, address, port, timeout_s)["name"]
     return ""
@@ -55,7 +55,7 @@ def answer(path: str, address: str, port: int, timeout_s: float = 3.0) -> str:
 def test_packets_for_other_networks_do_not_reach_the_lan(
     lab: Lab, net: NetworkClient, subnet: str, used: str, unused: str
 ) -> None:
-    """A subnet is unreachable exactly while the cluster uses it, also across a restart. Its neighbours are not."""
+    """A subnet is blocked only while the cluster uses it, even across a restart. Adjacent subnets stay reachable."""
     for address in (used, unused):
         tool(lab.client_path, "ip", "address", "add", address, "dev", "lo")
     client = lab.task_path("client")
@@ -158,7 +158,7 @@ def test_late_replies_arrive(lab: Lab) -> None:
             udp.connect(target)
             udp.send(b"?")
             flows.append((tcp, keep(listener.accept()[0]), udp, udp_server.recvfrom(1)[1]))
-        time.sleep(65)  # the silence is what is tested
+        time.sleep(65)  # the idle period under test
         for tcp, accepted, udp, source in flows:
             accepted.sendall(b"late")
             udp_server.sendto(b"late", source)

@@ -120,7 +120,7 @@ def publish(service: ServiceEndpoints, numbers: range) -> None:
 def test_a_resend_in_several_packets_closes_only_unwanted_ports(
     lab: Lab, net: NetworkClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wanted ports stay open after every request, although they do not fit into one packet."""
+    """Desired ports stay open after every request, even though they do not fit into one packet."""
 
     async def play() -> None:
         agent = Agent(lab, packet_bytes=800)

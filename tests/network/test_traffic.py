@@ -1,4 +1,4 @@
-"""Traffic of tasks on one node: within a network, balanced, published, outward."""
+"""Task traffic on one node: direct, load-balanced, published and outbound."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def test_tasks_of_a_network_reach_each_other_with_their_own_addresses(lab: Lab, net: NetworkClient) -> None:
-    """A task reaches another by its address, and is seen under its own."""
+    """A task reaches another by address, and its source address is preserved."""
     net.network_set(FRONT)
     first = net.attach(task("a", "10.0.1.5"))
     net.attach(task("b", "10.0.1.6"))
@@ -29,8 +29,8 @@ def test_tasks_of_a_network_reach_each_other_with_their_own_addresses(lab: Lab, 
     assert "mtu 1450" in tool(first, "ip", "link", "show", "eth0")
 
 
-def test_networks_do_not_see_each_other(lab: Lab, net: NetworkClient) -> None:
-    """A task cannot reach a task of a network that it is not in, not even with subnets that overlap."""
+def test_networks_are_isolated(lab: Lab, net: NetworkClient) -> None:
+    """A task cannot reach tasks on other networks, even if the subnets overlap."""
     net.network_set(FRONT)
     net.network_set(BACK)
     net.network_set(Network("net3", "twin", FRONT.subnet, FRONT.gateway))
@@ -45,7 +45,7 @@ def test_networks_do_not_see_each_other(lab: Lab, net: NetworkClient) -> None:
 
 
 def test_routers_are_closed_to_tasks_of_other_networks(lab: Lab, net: NetworkClient) -> None:
-    """The link-local addresses between node and routers lead from no network into another."""
+    """Uplink addresses cannot be used to reach another network."""
     net.network_set(FRONT)
     net.network_set(BACK)
     a = net.attach(task("a", "10.0.1.5"))
@@ -57,8 +57,8 @@ def test_routers_are_closed_to_tasks_of_other_networks(lab: Lab, net: NetworkCli
     assert ask(a, lab.NODE_ADDRESS, 8080)["name"] == "b"
 
 
-def test_a_dead_address_is_unreachable_at_once(lab: Lab, net: NetworkClient) -> None:
-    """An address without a task answers "no route to host" instead of silence."""
+def test_unused_address_fails_immediately(lab: Lab, net: NetworkClient) -> None:
+    """Connecting to an unused address fails with "no route to host" instead of timing out."""
     net.network_set(FRONT)
     a = net.attach(task("a", "10.0.1.5"))
     with pytest.raises(OSError) as caught:  # noqa: PT011
@@ -66,8 +66,8 @@ def test_a_dead_address_is_unreachable_at_once(lab: Lab, net: NetworkClient) -> 
     assert caught.value.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
-def test_a_task_cannot_borrow_an_address(lab: Lab, net: NetworkClient) -> None:
-    """Packets under another source than the task's own are dropped by its router."""
+def test_task_cannot_spoof_its_source_address(lab: Lab, net: NetworkClient) -> None:
+    """The router drops packets whose source is not the task's address."""
     net.network_set(FRONT)
     a = net.attach(task("a", "10.0.1.5"))
     net.attach(task("b", "10.0.1.6"))
@@ -82,8 +82,8 @@ def test_a_task_cannot_borrow_an_address(lab: Lab, net: NetworkClient) -> None:
             thief.recv(2048)
 
 
-def test_a_vip_spreads_over_its_backends_and_keeps_the_client(lab: Lab, net: NetworkClient) -> None:
-    """Connections to a VIP reach every backend in about equal parts, each seeing the client's address."""
+def test_vip_balances_and_preserves_the_client_address(lab: Lab, net: NetworkClient) -> None:
+    """Connections to a VIP are spread about evenly, and every backend sees the client's address."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     members = [(f"web{number}", f"10.0.1.{10 + number}") for number in range(3)]
@@ -98,8 +98,8 @@ def test_a_vip_spreads_over_its_backends_and_keeps_the_client(lab: Lab, net: Net
     assert min(seen.values()) > 15
 
 
-def test_a_virtual_address_answers_to_ping(lab: Lab, net: NetworkClient) -> None:
-    """It is what people try first: one of the backends answers, and seems to be the virtual address."""
+def test_vip_replies_to_ping(lab: Lab, net: NetworkClient) -> None:
+    """A backend replies to a ping from the VIP's address. Users often try this first."""
     net.network_set(FRONT)
     for number in (5, 10):
         net.attach(task(f"t{number}", f"10.0.1.{number}"))
@@ -108,8 +108,8 @@ def test_a_virtual_address_answers_to_ping(lab: Lab, net: NetworkClient) -> None
     assert ping(lab.task_path("t10"), "10.0.1.2") == "10.0.1.2"
 
 
-def test_marks_of_the_node_and_of_routers_are_apart(lab: Lab, net: NetworkClient) -> None:
-    """A node whose own rules mark all packets, as routers mark answers, loses none; orch marks none there."""
+def test_host_packet_marks_do_not_interfere(lab: Lab, net: NetworkClient) -> None:
+    """Traffic flows even if the host uses the same marks as the routers, and orch sets no marks on the host."""
     net.network_set(FRONT)
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
@@ -128,7 +128,7 @@ def test_marks_of_the_node_and_of_routers_are_apart(lab: Lab, net: NetworkClient
 
 
 def test_a_backend_reaches_itself_through_its_vip(lab: Lab, net: NetworkClient) -> None:
-    """The only backend of a service may call the service's own name and gets its own answer."""
+    """A service's only backend can connect to itself through the VIP."""
     net.network_set(FRONT)
     path = net.attach(task("web", "10.0.1.10"))
     lab.serve(path, "web", 80)
@@ -137,7 +137,7 @@ def test_a_backend_reaches_itself_through_its_vip(lab: Lab, net: NetworkClient) 
 
 
 def test_a_removed_backend_gets_no_new_connection(lab: Lab, net: NetworkClient) -> None:
-    """After a patch without it, a backend is not chosen again; without any, the VIP is unreachable at once."""
+    """A removed backend is never chosen again, and a VIP without backends is unreachable."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     members = [("web0", "10.0.1.10"), ("web1", "10.0.1.11")]
@@ -154,7 +154,7 @@ def test_a_removed_backend_gets_no_new_connection(lab: Lab, net: NetworkClient) 
 
 
 def test_udp_flows_leave_a_removed_backend(lab: Lab, net: NetworkClient) -> None:
-    """A UDP client that goes on sending from one port is balanced anew when its backend is removed."""
+    """An ongoing UDP flow moves to another backend when its backend is removed."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     members = [("web0", "10.0.1.10"), ("web1", "10.0.1.11")]
@@ -167,13 +167,13 @@ def test_udp_flows_leave_a_removed_backend(lab: Lab, net: NetworkClient) -> None
         flow.send(b"?")
         assert b"web0" in flow.recv(2048)
         net.service_patch("net1", service("web", "10.0.1.2", members[1]))
-        assert until(net.flows_settle)  # the backend may be stopped from here on
+        assert until(net.flows_settle)  # it is now safe to stop the backend
         flow.send(b"?")
         assert b"web1" in flow.recv(2048)
 
 
-def test_a_client_that_waits_for_a_dead_backend_gets_to_another(lab: Lab, net: NetworkClient) -> None:
-    """A connection that a backend has not answered is balanced anew, once that one is removed, and succeeds."""
+def test_pending_connection_moves_to_another_backend(lab: Lab, net: NetworkClient) -> None:
+    """A connection attempt to an unresponsive backend succeeds on another one once the first is removed."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     members = [("web0", "10.0.1.10"), ("web1", "10.0.1.11")]
@@ -194,8 +194,8 @@ def test_a_client_that_waits_for_a_dead_backend_gets_to_another(lab: Lab, net: N
         assert b"web1" in waiting.recv(2048)
 
 
-def test_connections_go_with_the_task_that_they_lead_to(lab: Lab, net: NetworkClient) -> None:
-    """One of a removed backend goes on; when its task is no more the client is told at once, and no entry is left."""
+def test_connections_are_reset_when_their_task_is_detached(lab: Lab, net: NetworkClient) -> None:
+    """A connection survives its backend's removal. Detaching the task resets it and deletes its conntrack entries."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     members = [("web0", "10.0.1.10"), ("web1", "10.0.1.11")]
@@ -228,8 +228,8 @@ def test_connections_go_with_the_task_that_they_lead_to(lab: Lab, net: NetworkCl
                 caller.recv(100)
 
 
-def test_connections_of_tasks_that_went_unseen_are_forgotten(lab: Lab, net: NetworkClient) -> None:
-    """What a process did not get to before it was killed, the next one does."""
+def test_stale_flows_are_flushed_after_a_restart(lab: Lab, net: NetworkClient) -> None:
+    """A new process flushes the flows that its predecessor left behind when it was killed."""
     net.network_set(FRONT)
     client = net.attach(task("client", "10.0.1.5"))
     net.attach(task("web", "10.0.1.10"))
@@ -245,7 +245,7 @@ def test_connections_of_tasks_that_went_unseen_are_forgotten(lab: Lab, net: Netw
 
 
 def test_a_published_port_keeps_the_clients_address(lab: Lab, net: NetworkClient) -> None:
-    """A port of the node reaches the service's tasks from another host, which they see under its own address."""
+    """Tasks see the real address of an external client of a published port."""
     net.network_set(FRONT)
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
@@ -264,7 +264,7 @@ def test_a_published_port_keeps_the_clients_address(lab: Lab, net: NetworkClient
 
 
 def test_a_published_port_answers_on_the_nodes_own_addresses(lab: Lab, net: NetworkClient) -> None:
-    """From the node itself a published port answers at 127.0.0.1 and at its outer address."""
+    """The node can reach its own published port at 127.0.0.1 and at its external address."""
     net.network_set(FRONT)
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
@@ -274,7 +274,7 @@ def test_a_published_port_answers_on_the_nodes_own_addresses(lab: Lab, net: Netw
 
 
 def test_a_task_reaches_a_published_port_of_its_own_node(lab: Lab, net: NetworkClient) -> None:
-    """A task that calls its node's published port gets an answer, even its own."""
+    """A task can connect to its node's published port, even if it is the backend itself."""
     net.network_set(FRONT)
     path = net.attach(task("web", "10.0.1.10"))
     lab.serve(path, "web", 80)
@@ -282,8 +282,8 @@ def test_a_task_reaches_a_published_port_of_its_own_node(lab: Lab, net: NetworkC
     assert ask(path, lab.NODE_ADDRESS, 8080)["name"] == "web"
 
 
-def test_a_port_bound_to_an_address_answers_there_alone(lab: Lab, net: NetworkClient) -> None:
-    """A port published at 127.0.0.1 is closed to other hosts."""
+def test_port_with_host_ip_is_open_only_on_that_address(lab: Lab, net: NetworkClient) -> None:
+    """A port published on 127.0.0.1 is closed to other hosts."""
     net.network_set(FRONT)
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
@@ -294,7 +294,7 @@ def test_a_port_bound_to_an_address_answers_there_alone(lab: Lab, net: NetworkCl
 
 
 def test_a_published_port_without_endpoints_refuses(lab: Lab, net: NetworkClient) -> None:
-    """While a service has no running task its port refuses at once, and answers again as soon as it has one."""
+    """A published port refuses connections while its service has no running task."""
     net.network_set(FRONT)
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
@@ -310,8 +310,8 @@ def test_a_published_port_without_endpoints_refuses(lab: Lab, net: NetworkClient
         ask(lab.client_path, lab.NODE_ADDRESS, 8080)
 
 
-def test_a_client_whose_address_lies_in_the_subnet_is_answered(lab: Lab, net: NetworkClient) -> None:
-    """A subnet that overlaps with the outside world does not cut published ports off."""
+def test_external_client_inside_the_subnet_gets_replies(lab: Lab, net: NetworkClient) -> None:
+    """Published ports work even if the network's subnet contains the client's address."""
     net.network_set(Network("net1", "front", "192.0.2.0/24", "192.0.2.254"))
     net.attach(Task("web", (TaskAddress("net1", "192.0.2.10"),), "net1"))
     lab.serve(lab.task_path("web"), "web", 80)
@@ -319,8 +319,8 @@ def test_a_client_whose_address_lies_in_the_subnet_is_answered(lab: Lab, net: Ne
     assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
 
 
-def test_tasks_reach_the_world_under_the_nodes_address(lab: Lab, net: NetworkClient) -> None:
-    """Outgoing connections carry the node's address; overlapping networks go out side by side."""
+def test_outbound_traffic_is_masqueraded(lab: Lab, net: NetworkClient) -> None:
+    """Outbound connections use the node's address, even from networks with overlapping subnets."""
     net.network_set(FRONT)
     net.network_set(Network("net3", "twin", FRONT.subnet, FRONT.gateway))
     paths = [net.attach(task("a", "10.0.1.5"))]
@@ -330,8 +330,8 @@ def test_tasks_reach_the_world_under_the_nodes_address(lab: Lab, net: NetworkCli
         assert ask(path, lab.CLIENT_ADDRESS, 80) == {"name": "world", "client": lab.NODE_ADDRESS}
 
 
-def test_an_internal_network_has_no_way_out(lab: Lab, net: NetworkClient) -> None:
-    """Tasks of an internal network reach neither the world nor the node, at once; its published ports work."""
+def test_internal_network_blocks_outbound_traffic(lab: Lab, net: NetworkClient) -> None:
+    """An internal network rejects connections to the node and beyond, but its published ports work."""
     net.network_set(Network("net1", "front", "10.0.1.0/24", "10.0.1.1", internal=True))
     path = net.attach(task("a", "10.0.1.5"))
     lab.serve(path, "a", 80)
@@ -346,7 +346,7 @@ def test_an_internal_network_has_no_way_out(lab: Lab, net: NetworkClient) -> Non
 
 
 def test_tasks_cannot_reach_the_nodes_loopback(lab: Lab, net: NetworkClient) -> None:
-    """What the node serves on 127.0.0.1 alone stays closed to its tasks, whatever route they make themselves."""
+    """The node's services on 127.0.0.1 are closed to tasks, even if they add their own routes."""
     net.network_set(FRONT)
     path = net.attach(task("a", "10.0.1.5"))
     with inside(lab.node_path):
@@ -370,7 +370,7 @@ def _links_inside(path: str) -> list[str]:
 
 
 def test_a_task_in_two_networks_answers_in_each(lab: Lab, net: NetworkClient) -> None:
-    """A task has an interface per network, and answers by the one that was called, published ports included."""
+    """A task has one interface per network and replies through the one that received the connection."""
     net.network_set(FRONT)
     net.network_set(BACK)
     made = net.attach(Task("both", (TaskAddress("net1", "10.0.1.5"), TaskAddress("net2", "10.0.2.5")), "net1"))
@@ -392,7 +392,7 @@ def test_a_task_in_two_networks_answers_in_each(lab: Lab, net: NetworkClient) ->
 
 
 def test_a_task_without_networks_has_a_loopback_and_nothing_else(lab: Lab, net: NetworkClient) -> None:
-    """A task that names no network gets a namespace of its own that leads nowhere."""
+    """A task without networks gets an isolated namespace."""
     made = net.attach(Task("alone"))
     assert _links_inside(made) == ["lo"]
     lab.serve(made, "alone", 80)

@@ -1,4 +1,4 @@
-"""Who serves a service's virtual address."""
+"""Backend selection for a service's VIP."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def served_by(balancing: Balancing) -> set[bytes]:
 
 
 def test_an_avoided_backend_serves_only_when_there_is_no_other() -> None:
-    """What waits for an answer of it is balanced anew; when it is avoided no longer, it serves again."""
+    """An avoided backend is marked stale and used only as a last resort, until it is no longer avoided."""
     near, far = (parse_address(text, "endpoint") for text in ("10.0.1.3", "10.0.1.4"))
     endpoints = (Endpoint("t1", 1, "10.0.1.3"), Endpoint("t2", 2, "10.0.1.4"))
     balancing = Balancing()

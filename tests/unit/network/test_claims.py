@@ -1,4 +1,4 @@
-"""Published ports and programs of the node, on loopback."""
+"""Port reservations and their conflicts with host programs, on loopback."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HOST = "127.0.0.1"
 
 @pytest.fixture
 def program() -> Iterator[tuple[subprocess.Popen[bytes], PortKey]]:
-    """A program that listens at a port."""
+    """Yields a process that holds a listening port."""
     with socket.create_server((HOST, 0)) as listener:
         number = listener.getsockname()[1]
         running = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[listener.fileno()])
@@ -25,8 +25,8 @@ def program() -> Iterator[tuple[subprocess.Popen[bytes], PortKey]]:
         yield running, (HOST, "tcp", number)
 
 
-def test_a_program_keeps_its_port_until_it_ends(program: tuple[subprocess.Popen[bytes], PortKey]) -> None:
-    """It is named for people; what it has given up can be had."""
+def test_program_keeps_its_port_until_it_exits(program: tuple[subprocess.Popen[bytes], PortKey]) -> None:
+    """The conflict names the program, and the port can be reserved after it exits."""
     running, key = program
     claims = PortClaims()
     assert not claims.take(key, [IPV4])
@@ -39,7 +39,7 @@ def test_a_program_keeps_its_port_until_it_ends(program: tuple[subprocess.Popen[
 
 
 def test_no_program_gets_a_published_port() -> None:
-    """Whoever wants to listen there is told that the address is in use, until the port is let go."""
+    """Other programs get EADDRINUSE until the port is released."""
     with socket.create_server((HOST, 0)) as server:
         key = (HOST, "tcp", server.getsockname()[1])
         with socket.create_connection(key[::2]) as client:
@@ -55,8 +55,8 @@ def test_no_program_gets_a_published_port() -> None:
     socket.create_server(key[::2]).close()
 
 
-def test_an_address_of_another_node_is_nobodys_claim() -> None:
-    """Nothing can be bound there, and the port is wanted all the same: the address may come to this node."""
+def test_non_local_address_is_not_a_conflict() -> None:
+    """The port is published even though it cannot be bound, because the address may move to this node."""
     key = ("192.0.2.1", "udp", 53)
     claims = PortClaims()
     assert claims.take(key, [IPV4])
@@ -65,8 +65,8 @@ def test_an_address_of_another_node_is_nobodys_claim() -> None:
     assert caught.value.errno == errno.EADDRNOTAVAIL
 
 
-def test_a_port_that_moves_to_a_network_without_ipv6_is_free_there() -> None:
-    """The proxy takes the calls by the family that the port's new network does not have."""
+def test_unused_family_is_released() -> None:
+    """Moving a port to an IPv4-only network releases its IPv6 socket for the proxy."""
     with socket.create_server((HOST, 0)) as server:
         number = server.getsockname()[1]
     key = ("", "tcp", number)

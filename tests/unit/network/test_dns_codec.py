@@ -19,7 +19,7 @@ NAME = st.lists(LABEL, min_size=1, max_size=3).map(".".join)
 
 @given(st.binary(max_size=600))
 def test_random_bytes_are_a_query_or_malformed(data: bytes) -> None:
-    """The reader never fails in any other way than by MalformedMessage."""
+    """The parser raises nothing but MalformedMessage."""
     try:
         query = parse_query(data)
     except MalformedMessage:
@@ -30,7 +30,7 @@ def test_random_bytes_are_a_query_or_malformed(data: bytes) -> None:
 
 @given(st.integers(0, 65535), NAME, st.sampled_from([1, 12, 28, 33]), st.binary(max_size=40), st.integers(0, 70))
 def test_a_damaged_query_never_crashes_the_reader(number: int, name: str, kind: int, noise: bytes, cut: int) -> None:
-    """A real query with bytes cut off or overwritten is read or refused."""
+    """A truncated or corrupted query is either parsed or rejected."""
     packed = bytes(dnslib.DNSRecord(dnslib.DNSHeader(id=number), q=dnslib.DNSQuestion(name, kind)).pack())
     for damaged in (packed[:cut], packed[:cut] + noise, packed[:cut] + noise + packed[cut + len(noise) :]):
         try:
@@ -40,8 +40,8 @@ def test_a_damaged_query_never_crashes_the_reader(number: int, name: str, kind: 
 
 
 @given(st.integers(0, 65535), NAME, st.lists(st.binary(min_size=4, max_size=4), max_size=20), st.booleans())
-def test_answers_read_the_same_with_dnslib(number: int, name: str, addresses: list[bytes], edns: bool) -> None:  # noqa: FBT001
-    """What we write, another implementation reads: id, question as spelt, addresses in order, EDNS only if asked."""
+def test_dnslib_parses_responses(number: int, name: str, addresses: list[bytes], edns: bool) -> None:  # noqa: FBT001
+    """Responses keep the ID, the question's case and the address order, and use EDNS only if the query did."""
     question = dnslib.DNSRecord(dnslib.DNSHeader(id=number), q=dnslib.DNSQuestion(name))
     if edns:
         question.add_ar(dnslib.EDNS0(udp_len=4096))
@@ -58,7 +58,7 @@ def test_answers_read_the_same_with_dnslib(number: int, name: str, addresses: li
 
 @given(NAME, st.integers(0, 300), st.integers(512, 2000))
 def test_an_answer_never_exceeds_its_limit(name: str, count: int, limit: int) -> None:
-    """A response fits the limit; TC says whether something was left out."""
+    """A response fits its size limit, and TC is set exactly when records are omitted."""
     query = parse_query(dnslib.DNSRecord(q=dnslib.DNSQuestion(name)).pack())
     answer = build_answer(query, 0, Records(message.TYPE_A, [b"\1\2\3\4"] * count, 5), limit_bytes=limit)
     assert len(answer) <= limit
@@ -66,8 +66,8 @@ def test_an_answer_never_exceeds_its_limit(name: str, count: int, limit: int) ->
 
 
 @given(st.lists(st.binary(min_size=4, max_size=4), min_size=1, max_size=60, unique=True), st.integers(0, 100))
-def test_an_answer_given_again_is_the_same_in_another_order(addresses: list[bytes], turn: int) -> None:
-    """Each turn has every address once and another one in front; an answer that was cut is made anew each time."""
+def test_cached_response_is_rotated(addresses: list[bytes], turn: int) -> None:
+    """A cached response rotates its addresses until the zone changes. Truncated responses are not cached."""
     names = zone.Zone("front")
     kept = KeptAnswers([names])
     data = bytes(dnslib.DNSRecord(q=dnslib.DNSQuestion("web")).pack())
@@ -86,8 +86,8 @@ def test_an_answer_given_again_is_the_same_in_another_order(addresses: list[byte
     assert kept.find(data, turn) is None
 
 
-def test_compressed_and_endless_names_are_refused() -> None:
-    """A question's name that points elsewhere, or is longer than 255 bytes, is malformed."""
+def test_compressed_and_overlong_names_are_rejected() -> None:
+    """A question is malformed if its name is compressed or longer than 255 bytes."""
     head = bytes.fromhex("000101000001000000000000")
     for name in (b"\xc0\x0c", b"\x3f" + b"a" * 63, (b"\x3f" + b"a" * 63) * 5 + b"\0"):
         with pytest.raises(MalformedMessage):
@@ -95,14 +95,14 @@ def test_compressed_and_endless_names_are_refused() -> None:
 
 
 def test_reverse_names() -> None:
-    """Only four decimal octets under in-addr.arpa are an address."""
+    """A name under in-addr.arpa must consist of exactly four decimal octets."""
     assert message.reverse_address("5.1.0.10.in-addr.arpa") == b"\x0a\0\1\5"
     for name in ("1.0.10.in-addr.arpa", "256.1.0.10.in-addr.arpa", "x.1.0.10.in-addr.arpa", "5.1.0.10.ip6.arpa", ""):
         assert message.reverse_address(name) is None
 
 
 def test_resolv_conf() -> None:
-    """The first three servers of either family count; comments, other words and what is no address do not."""
+    """The first three servers are used. Comments, other directives and invalid addresses are ignored."""
     text = "search a b\n# nameserver 9.9.9.9\nnameserver 10.0.0.1 ; x\nnameserver fe80::1%eth0\nnameserver fe80::g\n"
     assert parse_resolv_conf(text) == ("10.0.0.1", "fe80::1%eth0")
     assert parse_resolv_conf("nameserver 10.0.0.1\n" * 5) == ("10.0.0.1",) * 3
@@ -114,8 +114,8 @@ def _service(name: str, *addresses: str, alias: str = "shared") -> Service:
     return Service(f"id-{name}", name, (alias,), "", endpoints)
 
 
-def test_an_alias_of_two_services_means_both_until_one_goes() -> None:
-    """A name with two owners answers with the addresses of both, and of the one that is left."""
+def test_shared_alias_resolves_to_both_services() -> None:
+    """A shared alias resolves to both services until one of them is removed."""
     made = zone.Zone("Front")
     made.put(_service("a", "10.0.1.5"))
     made.put(_service("b", "10.0.1.6"))
@@ -125,8 +125,8 @@ def test_an_alias_of_two_services_means_both_until_one_goes() -> None:
     assert made.lookup("shared") == ((b"\x0a\0\1\6",), ())
 
 
-def test_a_host_named_like_its_service_does_not_take_the_name() -> None:
-    """The service's name stays its virtual address; a name that hosts share means all of them."""
+def test_hostname_does_not_shadow_the_service_name() -> None:
+    """The service's name still resolves to its VIP, and a shared hostname resolves to all of its tasks."""
     endpoints = tuple(Endpoint(f"t{n}", n, f"10.0.1.{n}", ("Web", "box")) for n in (5, 6))
     made = zone.Zone("front")
     made.put(Service("id", "web", (), "10.0.1.2", endpoints))
@@ -135,8 +135,8 @@ def test_a_host_named_like_its_service_does_not_take_the_name() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.lists(st.sampled_from(["10.0.1.5", "10.0.1.6"])), st.booleans())))
-def test_a_zone_equals_one_built_from_what_is_left(changes: list[tuple[str, list[str], bool]]) -> None:
-    """Whatever was put and removed, the names are those of the services that remain."""
+def test_incremental_updates_match_a_fresh_zone(changes: list[tuple[str, list[str], bool]]) -> None:
+    """After any sequence of changes, a zone holds exactly the records of the remaining services."""
     changed, left = zone.Zone("n"), {}
     for name, addresses, remove in changes:
         if remove:

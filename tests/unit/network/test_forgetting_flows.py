@@ -1,4 +1,4 @@
-"""When the network process forgets flows that lead to removed backends."""
+"""Scheduling of conntrack flushes for removed backends."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from orch_kernel import KernelError
 from orch_network.server.engine import NetworkController
 
 
-def test_a_refusal_of_the_kernel_does_not_end_forgetting() -> None:
-    """The next change plans another attempt."""
+def test_flush_is_rescheduled_after_a_kernel_error() -> None:
+    """After a failed flush, the next change schedules another one."""
     engine = NetworkController.__new__(NetworkController)
     engine.loop = Mock()
     engine._forgetting, engine._patient_until = None, 0.0

@@ -1,4 +1,4 @@
-"""The netlink codecs: golden bytes, and what pyroute2 reads of them."""
+"""The netlink codecs, checked against golden bytes and pyroute2."""
 
 from __future__ import annotations
 
@@ -29,33 +29,33 @@ ADDRESS = bytes((10, 0, 1, 5))
 
 
 def _decoded(kind: type, request: Request) -> object:
-    """``request`` as pyroute2 reads it."""
+    """Decodes a request with pyroute2."""
     message = kind(struct.pack("=IHHII", 16 + len(request.body), request.kind, request.flags, 1, 0) + request.body)
     message.decode()
     return message
 
 
 def test_attributes_are_padded_and_nested() -> None:
-    """An attribute is length, type, data, zeros up to four bytes; a nested one has its flag."""
+    """Attributes are padded to four bytes, and nested attributes have the nested flag set."""
     assert attribute(3, b"ab") == bytes.fromhex("06000300 61620000")
     assert text(1, "lo") == bytes.fromhex("07000100 6c6f0000")
     assert nested(2, attribute(1, b"x")) == bytes.fromhex("0c000280 05000100 78000000")
 
 
 @given(st.lists(st.tuples(st.integers(1, 0x3FFF), st.binary(max_size=50)), max_size=10))
-def test_attributes_come_back_as_they_went(pairs: list[tuple[int, bytes]]) -> None:
-    """Reading what was written gives the same attributes in order."""
+def test_attributes_round_trip(pairs: list[tuple[int, bytes]]) -> None:
+    """Parsing encoded attributes returns them unchanged and in order."""
     assert list(iterate_attributes(b"".join(attribute(kind, data) for kind, data in pairs))) == pairs
 
 
 @given(st.binary(max_size=200))
 def test_random_bytes_never_crash_the_attribute_reader(data: bytes) -> None:
-    """A torn or foreign message gives some attributes or none."""
+    """The attribute parser accepts arbitrary bytes without raising."""
     parse_attributes(data)
 
 
-def test_a_veth_pair_reads_the_same_with_pyroute2() -> None:
-    """Name, MAC, MTU, numbers and namespace of both ends stand where the kernel looks for them."""
+def test_pyroute2_parses_a_veth_request() -> None:
+    """A veth request encodes the name, MAC, MTU, index and namespace correctly."""
     near, far = rt.LinkEnd("t-1", MAC, 1000), rt.LinkEnd("eth0", MAC, 100, 7)
     message = _decoded(ifinfmsg, rt.create_veth(near, far, 1450))
     assert message["index"] == 1000  # type: ignore[index]
@@ -70,8 +70,8 @@ def test_a_veth_pair_reads_the_same_with_pyroute2() -> None:
     assert peer.get_attr("IFLA_NET_NS_FD") == 7
 
 
-def test_routes_and_neighbours_read_the_same_with_pyroute2() -> None:
-    """An on-link default route and a permanent neighbour are what they say."""
+def test_pyroute2_parses_routes_and_neighbours() -> None:
+    """An on-link default route and a permanent neighbour are encoded correctly."""
     route = _decoded(rtmsg, rt.replace_route(rt.Route(b"\0\0\0\0", 0, 100, bytes((169, 254, 1, 1)), ADDRESS)))
     assert route["flags"] == rt.RTNH_F_ONLINK  # type: ignore[index]
     assert route.get_attr("RTA_GATEWAY") == "169.254.1.1"  # type: ignore[attr-defined]
@@ -93,18 +93,18 @@ ROUTES = st.builds(
 
 
 @given(ROUTES)
-def test_a_route_reads_back_as_written(route: rt.Route) -> None:
-    """Writing and reading a route are inverse, tables above 255 included."""
+def test_routes_round_trip(route: rt.Route) -> None:
+    """Parsing an encoded route returns it unchanged, including table numbers above 255."""
     assert rt.read_route(rt.replace_route(route).body) == route
 
 
-def test_concatenated_types_are_the_nft_programs() -> None:
-    """Six bits per field: what ``nft list`` shows as inet_proto . inet_service . mark."""
+def test_concatenated_types_match_nft() -> None:
+    """Concatenated types use six bits per field, as ``nft list`` expects."""
     assert concatenated_type((TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK)) == (12 << 12) + (13 << 6) + 19
 
 
 def test_an_expression_has_its_golden_bytes() -> None:
-    """``ip daddr`` into the first register: payload, network header, offset 16, length 4."""
+    """``ip daddr`` loads four bytes from offset 16 of the network header."""
     golden = "34000180 0c000100 7061796c6f616400 24000280 0800010000000008 0800020000000001 "
     golden += "0800030000000010 0800040000000004"
     assert nftexpr.destination_address(IPV4, 8) == bytes.fromhex(golden)
@@ -120,8 +120,8 @@ def test_elements_are_split_below_the_attributes_limit(count: int) -> None:
     assert found == count
 
 
-def test_a_set_is_described_by_words() -> None:
-    """Key and data lengths are whole words per field."""
+def test_set_fields_are_word_aligned() -> None:
+    """Each field of a key or value takes a whole number of 32-bit words."""
     batch = NftBatch("test")
     batch.add_set("orch", ElementSet("m", (12, 13, 19), (7, 13)), 1)
     attributes = parse_attributes(batch.requests[0].body, 4)
@@ -129,13 +129,13 @@ def test_a_set_is_described_by_words() -> None:
 
 
 @given(st.integers(0, 119))
-def test_slot_words_come_back(slot: int) -> None:
-    """A slot number survives its way through a map key."""
+def test_slot_words_round_trip(slot: int) -> None:
+    """Decoding an encoded slot number returns it unchanged."""
     assert read_slot_word(slot_word(slot)) == slot
 
 
-def test_rules_are_told_apart_by_their_tags() -> None:
-    """Each rule's tag follows from its content: equal rulesets have equal tags, others differ."""
+def test_rule_tags_depend_on_content() -> None:
+    """Equal rulesets have equal tags, and different rulesets have different tags."""
     subnet = parse_subnet("10.0.1.0/24", "test")
     routers = [
         router_ruleset([subnet], ADDRESS, bytes((169, 254, 64, n)), internal=inner) for n in (2, 6) for inner in (0, 1)

@@ -1,4 +1,4 @@
-"""Which published ports the proxy listens at, in place of the kernel."""
+"""Which published ports use the proxy instead of NAT."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ PORT = PublishedPort("tcp", 8080, "net1", "web", 80)
         ("::", [IPV4], ("::",)),
     ],
 )
-def test_the_family_that_a_network_lacks_is_the_proxys(
+def test_proxy_serves_the_family_that_the_network_lacks(
     host_ip: str, families: list[Family], expected: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only that one, at the addresses that the port is published at, and only of TCP."""
+    """The proxy listens only for TCP, on the port's addresses in the missing family."""
     monkeypatch.setattr("os.path.exists", lambda _path: True)
     port = replace(PORT, host_ip=host_ip)
     assert proxied_at(port, families) == expected
@@ -35,13 +35,13 @@ def test_the_family_that_a_network_lacks_is_the_proxys(
 
 
 def test_a_host_without_ipv6_needs_no_proxy_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is no such client."""
+    """An IPv4-only network needs no proxy on a host without IPv6."""
     monkeypatch.setattr("os.path.exists", lambda _path: False)
     assert proxied_at(PORT, [IPV4]) == ()
 
 
-def test_a_port_that_wants_to_know_its_clients_is_the_proxys_in_each_family() -> None:
-    """Wherever it is published."""
+def test_proxy_protocol_uses_the_proxy_in_both_families() -> None:
+    """A port with the PROXY protocol uses the proxy on all of its addresses."""
     asking = replace(PORT, proxy_protocol=2)
     assert proxied_at(asking, [IPV4, IPV6]) == ("",)
     assert proxied_at(replace(asking, host_ip="192.0.2.1"), [IPV4]) == ("192.0.2.1",)

@@ -1,4 +1,4 @@
-"""Ways to the tasks of other nodes."""
+"""Routes to tasks on other nodes."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ CHANGES = st.lists(st.dictionaries(st.sampled_from("abc"), st.none() | SERVICES,
 
 
 @given(CHANGES)
-def test_differences_add_up_to_what_is_wanted(changes: list[dict[str, Service | None]]) -> None:
-    """The differences, applied in order, give the routes and nodes of what was told last, and nothing else."""
+def test_deltas_add_up_to_the_desired_state(changes: list[dict[str, Service | None]]) -> None:
+    """Applying the deltas in order yields exactly the routes and nodes of the latest services."""
     remotes, routes, nodes = Remotes(), dict[bytes, bytes](), set[bytes]()
     told: dict[str, Service | None] = {}
     for change in changes:
@@ -40,8 +40,8 @@ def test_differences_add_up_to_what_is_wanted(changes: list[dict[str, Service | 
         assert not nodes
 
 
-def test_an_address_that_passed_on_is_not_taken_away() -> None:
-    """When a second service has an address, the first one's end changes nothing."""
+def test_reused_address_keeps_its_route() -> None:
+    """Removing a service does not affect an address that another service has claimed since."""
     remotes = Remotes()
     remotes.change({"old": Service("old", "old", remotes=(Remote("10.0.1.5", "192.0.2.1"),))})
     remotes.change({"new": Service("new", "new", remotes=(Remote("10.0.1.5", "192.0.2.2"),))})

@@ -13,8 +13,8 @@ BACKENDS = st.lists(st.integers(0, 200).map(str), unique=True, max_size=150)
 
 
 @given(BACKENDS, BACKENDS)
-def test_slots_are_balanced_whatever_came_before(before: list[str], after: list[str]) -> None:
-    """Every backend owns its even share of the 120 slots or one more; no slot belongs to anybody else."""
+def test_slots_are_always_balanced(before: list[str], after: list[str]) -> None:
+    """Every backend owns an even share of the 120 slots or one more, and removed backends own none."""
     owners = assign(assign((), before), after)
     counts = Counter(owner for owner in owners if owner is not None)
     assert len(owners) == 120
@@ -39,15 +39,15 @@ def test_slots_move_no_more_than_balance_demands(before: list[str], after: list[
 
 @given(BACKENDS)
 def test_the_same_backends_change_nothing(backends: list[str]) -> None:
-    """Assigning again, in whatever order, moves no slot."""
+    """Assigning the same backends again, in any order, moves no slot."""
     owners = assign((), backends)
     assert assign(owners, backends) == owners
     if len(backends) <= 120:
         assert assign(owners, backends[::-1]) == owners
 
 
-def test_up_to_twenty_backends_differ_by_at_most_a_sixth_slot() -> None:
-    """Seven backends differ by 6 % of a share, six by nothing."""
+def test_shares_of_six_and_seven_backends() -> None:
+    """The shares of seven backends differ by 6%, and those of six are equal."""
     seven, six = Counter(assign((), list("abcdefg"))), Counter(assign((), list("abcdef")))
     assert (max(seven.values()), min(seven.values())) == (18, 17)
     assert set(six.values()) == {20}

@@ -1,4 +1,4 @@
-"""Requests and the wanted state: validation, encoding, files."""
+"""Validation, encoding and storage of the desired state."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ VALUES = [
 
 
 @pytest.mark.parametrize(("read", "value"), VALUES)
-def test_values_survive_the_wire(read: object, value: object) -> None:
-    """Every value reads back from its JSON as it was."""
+def test_values_round_trip(read: object, value: object) -> None:
+    """Every value is unchanged after a round trip through JSON."""
     assert read(json.loads(json.dumps(to_json(value)))) == value  # type: ignore[operator]
 
 
 @pytest.mark.parametrize(("read", "value"), VALUES)
-def test_no_key_is_accepted_in_silence(read: object, value: object) -> None:
-    """An unknown key is refused, and so is each field of another type."""
+def test_unknown_keys_and_wrong_types_are_rejected(read: object, value: object) -> None:
+    """An unknown key or a field of the wrong type raises InvalidRequest."""
     good = asdict(value)  # type: ignore[call-overload]
     with pytest.raises(InvalidRequest, match="unknown key 'more'"):
         read(good | {"more": 1})  # type: ignore[operator]
@@ -70,7 +70,7 @@ JSON = st.recursive(
 
 @given(JSON)
 def test_nonsense_is_refused_with_a_typed_error(value: object) -> None:
-    """Whatever JSON comes, reading it gives a value or InvalidRequest."""
+    """Arbitrary JSON raises InvalidRequest and no other error."""
     for read in (read_network, read_task, read_service, read_port):
         with pytest.raises(InvalidRequest):
             read(value)
@@ -78,27 +78,27 @@ def test_nonsense_is_refused_with_a_typed_error(value: object) -> None:
 
 @given(st.binary(max_size=100))
 def test_packets_decode_to_objects_or_are_invalid(data: bytes) -> None:
-    """A packet that holds no JSON object is InvalidRequest."""
+    """A packet either decodes to an object or raises InvalidRequest."""
     with contextlib.suppress(InvalidRequest):
         assert isinstance(protocol.decode(data), dict)
 
 
 @pytest.mark.parametrize("text", ["10.0.1.0", "10.0.1.5/24", "10.0.1.0/33", "10.0.1.0/-1", "a/24", "10.0.1.0/7", ""])
 def test_subnets_are_checked(text: str) -> None:
-    """Only a network's own address with a prefix of 8 to 30 bits is a subnet."""
+    """A subnet needs a prefix length of 8 to 30 and no host bits."""
     with pytest.raises(InvalidRequest):
         parse_subnet(text, "test")
 
 
 @pytest.mark.parametrize("name", ["", ".web", "web.", "a..b", "-web", "x" * 64, "a b", "ä", "a/b"])
-def test_names_must_fit_the_dns(name: str) -> None:
-    """A service whose name cannot be asked for is refused."""
+def test_invalid_dns_names_are_rejected(name: str) -> None:
+    """A service's name must be a valid DNS name."""
     with pytest.raises(InvalidRequest):
         read_service({"id": "s", "name": name, "endpoints": []})
 
 
 def test_errors_keep_their_kind_across_the_socket() -> None:
-    """A client raises the class that the process raised; an unknown kind is the base class."""
+    """The client raises the same error class as the server, or the base class for an unknown kind."""
     with pytest.raises(Conflict, match="taken"):
         protocol.read_answer({"error": {"kind": "conflict", "message": "taken"}})
     with pytest.raises(NetworkFailure):
@@ -106,7 +106,7 @@ def test_errors_keep_their_kind_across_the_socket() -> None:
 
 
 def test_a_message_above_the_limit_is_refused_by_its_sender() -> None:
-    """A request that the socket could not carry is an error with advice, not a hang."""
+    """An oversized request fails with advice instead of hanging."""
     with pytest.raises(InvalidRequest, match="service_patch"):
         protocol.request(1, "services_set", services=["x" * limits.MAX_MESSAGE_BYTES])
 
@@ -115,16 +115,16 @@ ELEMENTS = st.dictionaries(st.binary(min_size=4, max_size=4), st.binary(min_size
 
 
 @given(ELEMENTS, ELEMENTS)
-def test_a_change_touches_what_differs_and_nothing_else(before: dict[bytes, bytes], after: dict[bytes, bytes]) -> None:
-    """The number of elements in a change is the number of keys whose data differ; no change, no request."""
+def test_only_changed_elements_are_sent(before: dict[bytes, bytes], after: dict[bytes, bytes]) -> None:
+    """A batch covers exactly the keys whose values differ, and is empty if nothing changed."""
     batch = NftBatch("test")
     different = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
     assert change_elements(batch, "m", before, after) == len(different)
     assert bool(batch.requests) == bool(different)
 
 
-def test_uplinks_are_pairs_of_their_own() -> None:
-    """No two networks share a link-local address, and none is the metadata address of clouds."""
+def test_uplink_addresses_are_unique() -> None:
+    """No two networks share an uplink address, and none uses the cloud metadata address."""
     seen, seen6 = set(), set()
     for index in range(limits.MAX_NETWORKS):
         uplink = Uplink(index)
@@ -137,7 +137,7 @@ def test_uplinks_are_pairs_of_their_own() -> None:
 
 
 def test_link_names_fit_the_kernel() -> None:
-    """Names of links have at most 15 characters and differ by root, network and task."""
+    """Link names have at most 15 characters, and uplink names differ by root and network."""
     names = {uplink_name("/run/a", "n"), uplink_name("/run/b", "n"), uplink_name("/run/a", "m")}
     assert len(names) == 3
     assert all(len(name) <= 15 for name in {*names, link_name((1 << 31) - 1)})
@@ -158,12 +158,12 @@ CHANGES = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.integers() |
 
 
 @given(CHANGES, st.integers(0, 40), st.booleans())
-def test_the_journal_gives_back_what_was_written_whole(
+def test_journal_survives_a_torn_write(
     changes: list[tuple[str, object]],
     cut_bytes: int,
     compacted: bool,  # noqa: FBT001 -- hypothesis gives it
 ) -> None:
-    """After any changes, and a last one cut short, a new process reads each object as it was saved last."""
+    """After any changes and an incomplete last write, a new process loads the latest version of each object."""
     with tempfile.TemporaryDirectory() as folder:
         store = _store(Path(folder))
         wanted: dict[str, object] = {}
@@ -192,7 +192,7 @@ def test_the_journal_gives_back_what_was_written_whole(
 
 
 def test_a_damaged_line_is_reported_and_left_out(tmp_path: Path) -> None:
-    """One unreadable object of the wanted state neither stops the start nor is lost from sight."""
+    """An unreadable object is reported and does not prevent the others from loading."""
     reported: list[str] = []
     store = WantedStore(str(tmp_path), lambda line, _failure: reported.append(line))
     store.save("task", "a", {"x": 1})
@@ -207,7 +207,7 @@ def test_a_damaged_line_is_reported_and_left_out(tmp_path: Path) -> None:
 
 
 def test_the_command_line_is_checked() -> None:
-    """Unknown options and missing ones are refused with the usage."""
+    """Unknown and missing options are rejected with a usage message."""
     assert parse_options(["--root", "/r", "--node", "n"]).resolv_conf == "/etc/resolv.conf"
     for bad in (["--root", "/r"], ["--root", "/r", "--node"], ["--what", "x"]):
         with pytest.raises(InvalidRequest, match="usage"):
