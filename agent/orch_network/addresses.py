@@ -57,18 +57,18 @@ def family_of(address: bytes) -> Family:
 _pack = lru_cache(maxsize=16_384)(socket.inet_pton)
 
 
-def parse_address(text: str, what: str, family: Family | None = None) -> bytes:
+def parse_address(text: str, description: str, family: Family | None = None) -> bytes:
     """Packs an address of the given family, or of either family by default.
 
     Raises:
-        InvalidRequest: The address is malformed. The message starts with ``what``.
+        InvalidRequest: The address is malformed. The message starts with ``description``.
     """
     found = family or (IPV6 if ":" in text else IPV4)
     try:
         return _pack(found.number, text)
     except (OSError, ValueError, TypeError) as failure:
         raise InvalidRequest(
-            f"{what}: {text!r} is not an {found.name} address; write it as {_EXAMPLES[found]}"
+            f"{description}: {text!r} is not an {found.name} address; write it as {_EXAMPLES[found]}"
         ) from failure
 
 
@@ -95,7 +95,7 @@ class Subnet:
         return self.network in other or other.network in self
 
 
-def parse_subnet(text: str, what: str, family: Family = IPV4) -> Subnet:
+def parse_subnet(text: str, description: str, family: Family = IPV4) -> Subnet:
     """Parses a subnet such as 10.0.1.0/24.
 
     The prefix length must be 8 to 30 (IPv6: 16 to 126), and the host bits must be zero.
@@ -104,12 +104,13 @@ def parse_subnet(text: str, what: str, family: Family = IPV4) -> Subnet:
     address, slash, length_text = text.partition("/")
     if not slash or not length_text.isdecimal() or not low <= int(length_text) <= high:
         raise InvalidRequest(
-            f"{what}: {text!r} is not an {family.name} subnet of prefix length {low} to {high}; write it as {example}"
+            f"{description}: {text!r} is not an {family.name} subnet of prefix length {low} to {high}; "
+            f"write it as {example}"
         )
-    subnet = Subnet(parse_address(address, what, family), int(length_text))
+    subnet = Subnet(parse_address(address, description, family), int(length_text))
     host_bits = family.bits - subnet.prefix_length
     if int.from_bytes(subnet.network, "big") & ((1 << host_bits) - 1):
-        raise InvalidRequest(f"{what}: {text!r} has host bits set; use the network address")
+        raise InvalidRequest(f"{description}: {text!r} has host bits set; use the network address")
     return subnet
 
 
@@ -119,3 +120,8 @@ def mac_of(address: bytes) -> bytes:
     IPv6 addresses are hashed to 40 bits, which is enough to distinguish the nodes of a cluster.
     """
     return b"\x02\x42" + address if len(address) == 4 else b"\x06" + blake2b(address, digest_size=5).digest()
+
+
+def short_digest(data: bytes, size_bytes: int) -> str:
+    """Returns a hexadecimal BLAKE2b digest for link names and rule tags. ``hashlib`` would load all of OpenSSL."""
+    return blake2b(data, digest_size=size_bytes).hexdigest()

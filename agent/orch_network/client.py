@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from orch_kernel.buffers import enlarge_buffers
 from orch_network import limits, protocol
-from orch_network.errors import ConnectionLost, NetworkFailure
+from orch_network.errors import ConnectionLost, NetworkError
 from orch_network.protocol import Network, NodeKey, PublishedPort, Service, Task, to_json
 
 
@@ -52,10 +52,10 @@ class NetworkClient:
             ) from failure
         if not data:
             raise ConnectionLost(f"{op}: the network process closed the connection; reconnect and retry")
-        answer = protocol.decode(data)
-        if answer.get("seq") != self._seq:
-            raise NetworkFailure(f"{op}: the response has sequence number {answer.get('seq')}, expected {self._seq}")
-        return protocol.read_answer(answer)
+        response = protocol.decode(data)
+        if response.get("seq") != self._seq:
+            raise NetworkError(f"{op}: the response has sequence number {response.get('seq')}, expected {self._seq}")
+        return protocol.read_response(response)
 
     def encryption_key(self) -> str:
         """Returns the node's WireGuard public key, or "" if the kernel lacks WireGuard."""
@@ -87,7 +87,7 @@ class NetworkClient:
 
     def services_set(self, network_id: str, services: Iterable[Service]) -> None:
         """Replaces all services of a network."""
-        self.call(protocol.OP_SERVICES_SET, network_id=network_id, services=[to_json(each) for each in services])
+        self.call(protocol.OP_SERVICES_SET, network_id=network_id, services=[to_json(service) for service in services])
 
     def service_patch(self, network_id: str, service: Service) -> None:
         """Adds or replaces a service."""
@@ -99,7 +99,7 @@ class NetworkClient:
 
     def ports_set(self, ports: Iterable[PublishedPort]) -> None:
         """Replaces all published ports."""
-        self.call(protocol.OP_PORTS_SET, ports=[to_json(each) for each in ports])
+        self.call(protocol.OP_PORTS_SET, ports=[to_json(entry) for entry in ports])
 
     def port_patch(self, port: PublishedPort) -> None:
         """Adds or replaces a published port."""

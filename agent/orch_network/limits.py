@@ -25,7 +25,7 @@ MAX_ENDPOINTS: Final = 4096
 #: Nodes that forward routing mesh clients to one service.
 MAX_PEERS: Final = 4096
 #: Interfaces that a node reports to the manager. A hypervisor can have hundreds.
-MAX_TOLD_LINKS: Final = 64
+MAX_REPORTED_LINKS: Final = 64
 MAX_VNI: Final = (1 << 24) - 1
 #: RFC 7348.
 VXLAN_PORT: Final = 4789
@@ -76,7 +76,7 @@ UPLINK_PREFIX_LENGTH6: Final = 64
 #: Where cloud providers serve a node's credentials: the common IPv4 address, and the IPv6 ones of AWS and Google.
 METADATA_ADDRESSES: Final = ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254")
 #: On an IPv6 network, the node with IPv4 address a.b.c.d appears as fd6f:7263:6802::a.b.c.d.
-NODE_NAMES6: Final = bytes.fromhex("fd6f726368020000" + 4 * "00")
+NODE_ALIAS_PREFIX6: Final = bytes.fromhex("fd6f726368020000" + 4 * "00")
 
 #: The nftables table in node, router and task namespaces. It is in family ip, and also in ip6 if needed.
 TABLE: Final = "orch"
@@ -91,11 +91,11 @@ OVERLAY_LINK: Final = "vx0"
 #: The name prefix of the router's end of a task link.
 TASK_LINK_PREFIX: Final = "t-"
 #: The proxy's configuration directory, relative to the root of the network process.
-PROXY_FOLDER: Final = "proxy"
+PROXY_DIRECTORY: Final = "proxy"
 #: How long a proxy that an upgrade has replaced keeps serving its established connections.
 PROXY_DRAIN_S: Final = 3600.0
 #: The proxy's name among the keeper's managed processes.
-PROXY_WARD: Final = "proxy"
+PROXY_PROCESS: Final = "proxy"
 
 #: How long an idle flow keeps its address translation, by sysctl name without ``nf_conntrack_``.
 MIN_CONNTRACK_TIMEOUTS_S: Final = {

@@ -4,7 +4,7 @@ It is single-threaded because it switches namespaces, and it treats its initial 
 at any time: the next process recovers from the journal in ROOT/wanted and from the kernel.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH100, PTH103, PTH108, PTH110
 
 from __future__ import annotations
@@ -24,16 +24,23 @@ from orch_kernel import KernelError
 from orch_kernel.fdstore import FdStore
 from orch_kernel.loop import Loop
 from orch_network.counters import Counters
-from orch_network.dns.resolver import Resolver
+from orch_network.dns.server import DnsServer
 from orch_network.dns.upstream import Upstream
-from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
+from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.firewall_watch import FirewallWatch
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.server.control import ControlServer, bind_control_socket
-from orch_network.server.engine import NetworkController, NetworkPaths
+from orch_network.server.controller import NetworkController, NetworkPaths
 from orch_network.server.operations import make_operations
-from orch_network.server.reconcile import Patrol, Repair, reconcile, remove_everything, repair_node_tables, restore
-from orch_network.store import WantedStore
+from orch_network.server.reconcile import (
+    PeriodicReconciler,
+    Repair,
+    reconcile,
+    remove_everything,
+    repair_node_tables,
+    restore,
+)
+from orch_network.store import DesiredStateStore
 
 _LISTENER = "listener"
 _LOCK_NAME = "\0orch-netd"
@@ -74,40 +81,40 @@ class Netd:
         os.makedirs(options.root, mode=0o700, exist_ok=True)
         self._locks = take_locks(options.root)
         self._keeper = FdStore.from_environment(self._on_error)
-        kept = {name: fds[0] for name, fds in self._keeper.restore().items() if fds}
-        store = WantedStore(f"{options.root}/wanted", self._on_bad_file)
-        resolver = Resolver(self.loop, Upstream(self.loop, options.resolv_conf), self._counters)
-        self.engine = NetworkController(
-            places=NetworkPaths(options.root),
+        inherited_fds = {name: fds[0] for name, fds in self._keeper.restore().items() if fds}
+        store = DesiredStateStore(f"{options.root}/wanted", self._on_bad_file)
+        resolver = DnsServer(self.loop, Upstream(self.loop, options.resolv_conf), self._counters)
+        self.controller = NetworkController(
+            paths=NetworkPaths(options.root),
             loop=self.loop,
             store=store,
             keeper=self._keeper,
             resolver=resolver,
             counters=self._counters,
         )
-        listener = self._listener(kept)
-        restore(self.engine, kept)
-        for name, fd in kept.items():
+        listener = self._listener(inherited_fds)
+        restore(self.controller, inherited_fds)
+        for name, fd in inherited_fds.items():
             os.close(fd)
             self._keeper.drop(name)
         self._prepare_node()
         self._firewall_watch = FirewallWatch(self.loop, self._on_firewall_change)
-        for repair in reconcile(self.engine):
+        for repair in reconcile(self.controller):
             self._log_repair(repair)
-        Patrol(self.engine, self._log_repair).start()
-        operations = make_operations(self.engine, self._shutdown)
+        PeriodicReconciler(self.controller, self._log_repair).start()
+        operations = make_operations(self.controller, self._shutdown)
         self._control = ControlServer(self.loop, listener, operations, self._counters)
-        self.engine.refill_pool()
+        self.controller.refill_pool()
 
     def _prepare_node(self) -> None:
         """Sets up a new node before the first reconciliation, so that the setup does not count as a repair."""
-        if not self.engine.routers:
-            self.engine.node.repair_table()
-            self.engine.node.repair_uplinks(())
+        if not self.controller.routers:
+            self.controller.node.repair_table()
+            self.controller.node.repair_uplinks(())
 
-    def _listener(self, kept: dict[str, int]) -> socket.socket:
+    def _listener(self, inherited_fds: dict[str, int]) -> socket.socket:
         path = f"{self._options.root}/network.sock"
-        fd = kept.pop(_LISTENER, None)
+        fd = inherited_fds.pop(_LISTENER, None)
         if fd is not None:
             if os.path.exists(path):
                 return socket.socket(fileno=fd)
@@ -122,44 +129,44 @@ class Netd:
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda _number, _frame: self.loop.stop())
-        self.loop.watch(wake_read, lambda _events: _swallow(wake_read))
+        self.loop.watch(wake_read, lambda _events: _drain(wake_read))
         if self._keeper.fileno() >= 0:
             self.loop.watch(self._keeper.fileno(), self._on_keeper_gone)
-        self.log("started", networks=len(self.engine.routers), tasks=len(self.engine.tasks))
+        self.log("network.started", networks=len(self.controller.routers), tasks=len(self.controller.tasks))
         gc.collect()
         gc.freeze()
         self.loop.run()
         if self._remove:
-            remove_everything(self.engine)
+            remove_everything(self.controller)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(f"{self._options.root}/network.sock")
             self._keeper.drop(_LISTENER)
         self._control.close()
-        self.log("stopped", removed=self._remove)
+        self.log("network.stopped", removed=self._remove)
 
     def _on_keeper_gone(self, _events: int) -> None:
         """Exits because the keeper has died. The next keeper starts a new network process."""
-        self.log("keeper_gone", WARNING)
+        self.log("network.keeper_lost", WARNING)
         self.loop.stop()
 
-    def _shutdown(self, remove: bool) -> None:  # noqa: FBT001 - the one argument of a callback
+    def _shutdown(self, remove: bool) -> None:  # noqa: FBT001 - callback signature
         self._remove = remove
         self.loop.stop()
 
     def _on_firewall_change(self) -> None:
-        for repair in repair_node_tables(self.engine):
+        for repair in repair_node_tables(self.controller):
             self._log_repair(repair)
 
     def _log_repair(self, repair: Repair) -> None:
-        self.log("repaired", WARNING, kind=repair.kind, detail=repair.detail)
+        self.log("network.repaired", WARNING, kind=repair.kind, detail=repair.detail)
 
     def _on_bad_file(self, path: str, failure: Exception) -> None:
         self._counters.failed("bad_file")
-        self.log("bad_file", ERROR, path=path, why=failure)
+        self.log("network.journal_damaged", ERROR, path=path, why=failure)
 
     def _on_error(self, failure: Exception) -> None:
         self._counters.failed("internal")
-        self.log("error", ERROR, why=f"{type(failure).__name__}: {failure}", where=_innermost(failure))
+        self.log("network.error", ERROR, why=f"{type(failure).__name__}: {failure}", where=_error_location(failure))
 
     def log(self, event: str, priority: int = INFO, **values: object) -> None:
         """Logs an event with the node's name."""
@@ -168,11 +175,11 @@ class Netd:
 
 def take_locks(root: str) -> tuple[int, socket.socket]:
     """Locks the root directory and the network namespace against other network processes."""
-    folder = os.open(f"{root}/netd.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    directory = os.open(f"{root}/netd.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as failure:
-        os.close(folder)
+        os.close(directory)
         raise Conflict(f"another network process is running with --root {root}; stop it first") from failure
     # Abstract socket names are scoped to the network namespace, like the table and uplinks that this lock protects.
     node = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -180,17 +187,17 @@ def take_locks(root: str) -> tuple[int, socket.socket]:
         node.bind(_LOCK_NAME)
     except OSError as failure:
         node.close()
-        os.close(folder)
+        os.close(directory)
         raise Conflict("another network process is running in this network namespace; stop it first") from failure
-    return folder, node
+    return directory, node
 
 
-def _swallow(fd: int) -> None:
+def _drain(fd: int) -> None:
     with contextlib.suppress(BlockingIOError):
         os.read(fd, 64)
 
 
-def _innermost(failure: Exception) -> str:
+def _error_location(failure: Exception) -> str:
     trace = failure.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
@@ -204,7 +211,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     try:
         Netd(parse_options(sys.argv[1:] if arguments is None else arguments)).run()
-    except (NetworkFailure, KernelError) as failure:
+    except (NetworkError, KernelError) as failure:
         os.write(2, f"orch-netd: {failure}\n".encode())
         return 2 if isinstance(failure, InvalidRequest) else 1
     return 0

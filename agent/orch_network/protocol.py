@@ -21,9 +21,9 @@ from typing import Any, Generic, TypeVar
 
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, parse_address, parse_subnet
-from orch_network.errors import BY_KIND, InvalidRequest, NetworkFailure
+from orch_network.direct_settings import DirectSettings, read_direct_settings
+from orch_network.errors import BY_KIND, InvalidRequest, NetworkError
 from orch_network.fields import Fields
-from orch_network.wire import Wire, read_wire
 
 OP_NETWORK_SET = "network_set"
 OP_NETWORK_REMOVE = "network_remove"
@@ -76,7 +76,7 @@ class Network:
     vxlan_port: int = limits.VXLAN_PORT
     subnet6: str = ""
     gateway6: str = ""
-    wire: Wire | None = None
+    wire: DirectSettings | None = None
     encrypted: bool = False
     #: IPv4 subnets that were added when the network became full. They share ``gateway``.
     extra_subnets: tuple[str, ...] = ()
@@ -104,7 +104,7 @@ def read_network(value: object, where: str = "network") -> Network:
         vxlan_port=fields.integer("vxlan_port", 1, 65535, limits.VXLAN_PORT),
         subnet6=fields.text("subnet6", ""),
         gateway6=fields.text("gateway6", ""),
-        wire=fields.value("wire", read_wire, None),
+        wire=fields.value("wire", read_direct_settings, None),
         encrypted=fields.boolean("encrypted", default=False),
         extra_subnets=fields.objects("extra_subnets", limits.MAX_EXTRA_SUBNETS, _read_extra_subnet, ()),
         cloud_metadata=fields.boolean("cloud_metadata", default=False),
@@ -247,33 +247,33 @@ class Service:
     stack_id: str = ""
 
 
-class _Known(Generic[T]):
+class _CachingParser(Generic[T]):
     """A parser that validates each distinct value once and then returns the same object.
 
     Every service update lists all tasks, and most of them are unchanged.
     """
 
-    def __init__(self, examine: Callable[[object, str], T]) -> None:
-        self._examine = examine
+    def __init__(self, parse: Callable[[object, str], T]) -> None:
+        self._parse = parse
         #: Keyed by the marshalled input, which distinguishes types such as 1 and True.
         self._values: dict[bytes, T] = {}
 
     def read(self, value: object, where: str) -> T:
         """Returns the parsed value. ``where`` is the prefix for error messages."""
         try:
-            key = marshal.dumps(value, 2)  # type: ignore[arg-type]  # what cannot be written raises
+            key = marshal.dumps(value, 2)  # type: ignore[arg-type]  # unsupported types raise
         except ValueError:
-            return self._examine(value, where)
+            return self._parse(value, where)
         known = self._values.get(key)
         if known is None:
-            known = self._examine(value, where)
+            known = self._parse(value, where)
             if len(self._values) >= 2 * limits.MAX_ENDPOINTS:
                 self._values.clear()
             self._values[key] = known
         return known
 
 
-def _examine_endpoint(value: object, where: str) -> Endpoint:
+def _parse_endpoint(value: object, where: str) -> Endpoint:
     fields = Fields(value, where)
     endpoint = Endpoint(
         task_id=fields.identifier("task_id"),
@@ -287,7 +287,7 @@ def _examine_endpoint(value: object, where: str) -> Endpoint:
     return endpoint
 
 
-def _examine_remote(value: object, where: str) -> Remote:
+def _parse_remote(value: object, where: str) -> Remote:
     fields = Fields(value, where)
     remote = Remote(address=fields.text("address"), node=fields.text("node"))
     fields.done()
@@ -296,7 +296,7 @@ def _examine_remote(value: object, where: str) -> Remote:
     return remote
 
 
-_read_endpoint, _read_remote = _Known(_examine_endpoint).read, _Known(_examine_remote).read
+_read_endpoint, _read_remote = _CachingParser(_parse_endpoint).read, _CachingParser(_parse_remote).read
 
 
 def _read_named_port(value: object, where: str) -> NamedPort:
@@ -317,12 +317,12 @@ class NodeKey:
 def read_node_key(value: object, where: str) -> NodeKey:
     """Parses and validates a node key."""
     fields = Fields(value, where)
-    found = NodeKey(fields.text("node"), fields.text("key"))
+    node_key = NodeKey(fields.text("node"), fields.text("key"))
     fields.done()
-    parse_address(found.node, f"{where}: node")
-    if not _KEY.fullmatch(found.key):
+    parse_address(node_key.node, f"{where}: node")
+    if not _KEY.fullmatch(node_key.key):
         raise InvalidRequest(f"{where}: key must be 64 hexadecimal digits")
-    return found
+    return node_key
 
 
 def read_service(value: object, where: str = "service") -> Service:
@@ -458,11 +458,11 @@ def request(seq: int, op: str, **arguments: object) -> bytes:
     return encode({"seq": seq, "op": op, **arguments})
 
 
-def read_answer(message: Mapping[str, Any]) -> Any:
+def read_response(message: Mapping[str, Any]) -> Any:
     """Returns the ``ok`` field of a response, or raises the error that it reports."""
     if "error" in message:
         error = message["error"]
-        raise BY_KIND.get(error.get("kind", ""), NetworkFailure)(error.get("message", "unknown failure"))
+        raise BY_KIND.get(error.get("kind", ""), NetworkError)(error.get("message", "unknown failure"))
     return message.get("ok")
 
 

@@ -7,7 +7,7 @@ The journal is on a tmpfs and is never synced, because namespaces and kernel tab
 complete lines survive ``kill -9``.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH103, PTH104, PTH106, PTH108, PTH123
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from orch_network.protocol import fields_of
 
 T = TypeVar("T")
 
-_WORTHWHILE_BYTES = 64 << 10
-_LARGEST_BYTES = 64 << 20
+_MIN_COMPACTION_BYTES = 64 << 10
+_MAX_JOURNAL_BYTES = 64 << 20
 _encode = json.JSONEncoder(separators=(",", ":"), default=fields_of).encode
 
 
-class WantedStore:
+class DesiredStateStore:
     """A store of objects by kind and key. A key consists of IDs joined by ``+``, which IDs cannot contain.
 
     Args:
-        folder: The directory of the journal.
+        directory: The directory of the journal.
         on_bad_line: Called with the location and error of each unreadable line, which is then skipped.
     """
 
-    def __init__(self, folder: str, on_bad_line: Callable[[str, Exception], None]) -> None:
-        self._folder = folder
-        self._path = f"{folder}/journal"
+    def __init__(self, directory: str, on_bad_line: Callable[[str, Exception], None]) -> None:
+        self._directory = directory
+        self._path = f"{directory}/journal"
         self._on_bad_line = on_bad_line
         #: The offset and length of each object's line, excluding the newline.
         self._lines: dict[str, tuple[int, int]] = {}
         self._live_bytes = 0
-        os.makedirs(folder, mode=0o700, exist_ok=True)
+        os.makedirs(directory, mode=0o700, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         data = self._read()
         # An incomplete last line was never acknowledged, so it is safe to drop.
@@ -52,14 +52,14 @@ class WantedStore:
         offset = 0
         for line in data[: self._size].split(b"\n")[:-1]:
             name, tab, _ = line.partition(b"\t")
-            self._note(name.decode("utf-8", "replace"), offset, len(line) if tab else 0)
+            self._index_line(name.decode("utf-8", "replace"), offset, len(line) if tab else 0)
             offset += len(line) + 1
 
     def _read(self) -> bytes:
         with open(self._path, "rb") as file:
             return file.read()
 
-    def _note(self, name: str, offset: int, length: int) -> None:
+    def _index_line(self, name: str, offset: int, length: int) -> None:
         self._live_bytes += length - self._lines.pop(name, (0, 0))[1]
         if length:
             self._lines[name] = (offset, length)
@@ -83,9 +83,9 @@ class WantedStore:
         while view:
             view = view[os.write(self._fd, view) :]
         self._is_torn = False
-        self._note(name, self._size, len(line) - 1 if text else 0)
+        self._index_line(name, self._size, len(line) - 1 if text else 0)
         self._size += len(line)
-        if self._size > _LARGEST_BYTES:
+        if self._size > _MAX_JOURNAL_BYTES:
             with contextlib.suppress(OSError):  # the object has already been written
                 self.compact()
 
@@ -109,21 +109,21 @@ class WantedStore:
 
     def compact(self) -> None:
         """Rewrites the journal if most of it is obsolete. This is best done between requests."""
-        if self._size < _WORTHWHILE_BYTES + 2 * self._live_bytes:
+        if self._size < _MIN_COMPACTION_BYTES + 2 * self._live_bytes:
             return
         data = self._read()
         lines = {name: data[offset : offset + length] for name, (offset, length) in self._lines.items()}
-        fresh = f"{self._path}.new"
+        temporary = f"{self._path}.new"
         content = b"".join(line + b"\n" for line in lines.values())
-        fd = os.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             view = memoryview(content)
             while view:
                 view = view[os.write(fd, view) :]
-            os.rename(fresh, self._path)
+            os.rename(temporary, self._path)
         except OSError:
             os.close(fd)
-            os.unlink(fresh)
+            os.unlink(temporary)
             raise
         os.close(self._fd)
         self._fd, self._size, self._is_torn = fd, len(content), False
@@ -142,4 +142,4 @@ class WantedStore:
         for path in (self._path, f"{self._path}.new"):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
-        os.rmdir(self._folder)
+        os.rmdir(self._directory)

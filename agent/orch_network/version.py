@@ -1,6 +1,6 @@
 """The version that the network process and the proxy report, so that the agent can replace them after an upgrade."""
 
-# pathlib is not loaded in these small processes
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH120, PTH123
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def installed_version() -> dict[str, int]:
     package = os.path.dirname(__file__)
     checksum = zlib.crc32(os.fsencode(package))
     tree = [*os.walk(package), *os.walk(orch_kernel.__path__[0])]
-    for path in sorted(f"{folder}/{name}" for folder, _, names in tree for name in names):
+    for path in sorted(f"{directory}/{name}" for directory, _, names in tree for name in names):
         if path.endswith(".py"):
             with open(path, "rb") as file:
                 checksum = zlib.crc32(file.read(), checksum)

@@ -78,7 +78,7 @@ def main() -> None:
 
 def _connect(labs: tuple[Lab, Lab]) -> list[NetworkClient]:
     """A wire between the nodes, a task on each, and a service whose task is on the second."""
-    labs[0].wire_to(labs[1], *_WIRE)
+    labs[0].link_to(labs[1], *_WIRE)
     clients = []
     for lab in labs:
         lab.start()

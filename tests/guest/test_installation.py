@@ -149,7 +149,7 @@ def reboot_each(manager: Host, worker: Host) -> None:
         ("orchd.started", "6"),
         ("keeper: started", "6"),
         ("supervisor: started", "6"),
-        ('network: {"event": "started"', "6"),
+        ('network: {"event": "network.started"', "6"),
         ("node.unhealthy", "3"),
     ):
         assert {entry["PRIORITY"] for entry in entries if text in entry["MESSAGE"]} == {priority}, text

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(700)]
 
 def test_network_drivers_on_a_kernel_that_has_them_all(tmp_path: Path) -> None:
     """The tests of encrypted, macvlan, ipvlan and VLAN networks pass there, and none is skipped."""
-    run_tests(tmp_path, "tests/network/test_encryption.py", "tests/network/test_segments.py")
+    run_tests(tmp_path, "tests/network/test_encryption.py", "tests/network/test_direct_networks.py")
 
 
 def test_a_cluster_encrypts_between_its_nodes(tmp_path: Path) -> None:

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from network.netlab import EchoServer, until, world_name
+from network.netlab import EchoServer, namespace_name, until
 from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
 
 
-def _can_run() -> str:
+def _skip_reason() -> str:
     if os.geteuid() != 0:
         return "needs root (network namespaces)"
     for tool in ("ip", "nsenter", "nft"):
@@ -39,7 +39,7 @@ class Lab:
         # Not a counter: pytest and the tests import this module under different names, so there would be two.
         mark = f"{os.getpid()}-{secrets.token_hex(3)}"
         self.root = Path(tempfile.mkdtemp(prefix=f"orch-net-test-{mark}-", dir="/run"))
-        self.node, self.client = world_name(f"{mark}-node"), world_name(f"{mark}-client")
+        self.node, self.client = namespace_name(f"{mark}-node"), namespace_name(f"{mark}-client")
         self.resolv_conf = self.root / "resolv.conf"
         self.resolv_conf.write_text("")
         self.netd: subprocess.Popen[bytes] | None = None
@@ -67,10 +67,10 @@ class Lab:
     def router_path(self, network_id: str) -> str:
         return f"{self.root}/netns/net-{network_id}"
 
-    def wire_to(self, other: Lab, own_address: str, others_address: str) -> None:
+    def link_to(self, other: Lab, own_address: str, peer_address: str) -> None:
         """Connects two nodes with a veth pair named ``wire0``, and gives each end a /24 address."""
         _ip("-n", self.node, "link", "add", "wire0", "type", "veth", "peer", "name", "wire0", "netns", other.node)
-        for name, address in ((self.node, own_address), (other.node, others_address)):
+        for name, address in ((self.node, own_address), (other.node, peer_address)):
             _ip("-n", name, "addr", "add", f"{address}/24", "dev", "wire0")
             _ip("-n", name, "link", "set", "wire0", "up")
 
@@ -138,15 +138,15 @@ def _ip(*arguments: str) -> None:
 @pytest.fixture
 def lab() -> Iterator[Lab]:
     """Yields a node whose network process has not been started, and removes it afterwards."""
-    reason = _can_run()
+    reason = _skip_reason()
     if reason:
         pytest.skip(reason)
-    made = Lab()
+    lab = Lab()
     try:
-        yield made
+        yield lab
     finally:
-        made.close()
-    assert str(made.root) not in Path("/proc/self/mountinfo").read_text()
+        lab.close()
+    assert str(lab.root) not in Path("/proc/self/mountinfo").read_text()
 
 
 @pytest.fixture

@@ -28,20 +28,20 @@ from orch_kernel.process import CLONE_NEWNET, unshare
 from orch_network import limits, store
 from orch_network.addresses import IPV4, IPV6, Family, format_address
 from orch_network.counters import Counters
-from orch_network.dns.resolver import Resolver
+from orch_network.dns.server import DnsServer
 from orch_network.dns.upstream import Upstream
-from orch_network.errors import NetworkFailure
+from orch_network.errors import NetworkError
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Endpoint, Network, PublishedPort, Remote, Service, Task, TaskAddress
-from orch_network.server.engine import NetworkController, NetworkPaths
+from orch_network.server.controller import NetworkController, NetworkPaths
 from orch_network.server.reconcile import reconcile, remove_everything, restore
 
 _CLONE_NEWNS, _MS_PRIVATE_REC = 0x20000, 0x44000
-_CUT = 137
-_FADING_S = 20.0
+_CRASH_STATUS = 137
+_LINK_REMOVAL_TIMEOUT_S = 20.0
 FRONT = Network(
     "net1",
     "front",
@@ -88,9 +88,9 @@ class Faults:
             self.where = name
             if self.mode == "refuse":
                 raise failure()
-            if self.mode == "cut after":
+            if self.mode == "crash after":
                 real(*arguments, **named)
-            os._exit(_CUT)
+            os._exit(_CRASH_STATUS)
 
         setattr(owner, name, call)
 
@@ -125,28 +125,28 @@ class _Disk:
         return getattr(os, name)
 
 
-def make_engine(root: str) -> NetworkController:
+def create_controller(root: str) -> NetworkController:
     """Creates a controller and runs the startup recovery, as the real process does."""
     failures: list[Exception] = []
     loop = Loop(failures.append)
     counters = Counters()
-    engine = NetworkController(
-        places=NetworkPaths(root),
+    controller = NetworkController(
+        paths=NetworkPaths(root),
         loop=loop,
-        store=store.WantedStore(f"{root}/wanted", lambda _path, failure: failures.append(failure)),
+        store=store.DesiredStateStore(f"{root}/wanted", lambda _path, failure: failures.append(failure)),
         keeper=FdStore(None, failures.append),
-        resolver=Resolver(loop, Upstream(loop, "/dev/null"), counters),
+        resolver=DnsServer(loop, Upstream(loop, "/dev/null"), counters),
         counters=counters,
     )
-    restore(engine, {})
-    reconcile(engine)
-    return engine
+    restore(controller, {})
+    reconcile(controller)
+    return controller
 
 
-def story(root: str) -> list[Callable[[NetworkController], object]]:
+def scenario(root: str) -> list[Callable[[NetworkController], object]]:
     """Returns steps that create, change and remove objects, and that damage the kernel state once."""
 
-    def break_things(_engine: NetworkController) -> None:
+    def break_things(_controller: NetworkController) -> None:
         for words in (
             "ip route flush 10.0.1.11/32",
             "ip neigh flush nud permanent",
@@ -157,58 +157,58 @@ def story(root: str) -> list[Callable[[NetworkController], object]]:
             command = ["nsenter", f"--net={root}/netns/net-net1", "--", *words.split()]
             subprocess.run(command, check=False, stderr=subprocess.DEVNULL)
 
-    def fill_pool(engine: NetworkController) -> None:
-        engine.pool.expect(engine.routers["net2"])
+    def fill_pool(controller: NetworkController) -> None:
+        controller.pool.mark_used(controller.routers["net2"])
         for _ in range(limits.POOL_SIZE + 2):
-            engine.pool.refill_one()
+            controller.pool.refill_one()
 
     def task(task_id: str, *addresses: tuple[str, str]) -> Task:
         return Task(task_id, tuple(TaskAddress(*each) for each in addresses), addresses[0][0])
 
-    def attach(engine: NetworkController, task: Task) -> None:
-        engine.attach(task)
-        engine.settle_attached()
+    def attach(controller: NetworkController, task: Task) -> None:
+        controller.attach(task)
+        controller.finish_attaches()
 
     port = PublishedPort("tcp", 8080, "net1", "web", 80, endpoints=("10.0.1.10",))
     return [
-        lambda engine: engine.network_set(FRONT),
-        lambda engine: attach(engine, task("a", ("net1", "10.0.1.10"))),
-        lambda engine: engine.services.put("net1", WEB),
-        lambda engine: engine.publishing.put(port),
-        lambda engine: engine.network_set(BACK),
-        lambda engine: attach(engine, task("b", ("net1", "10.0.1.11"), ("net2", "10.0.2.11"))),
-        lambda engine: engine.services.put("net1", MOVED),
+        lambda controller: controller.network_set(FRONT),
+        lambda controller: attach(controller, task("a", ("net1", "10.0.1.10"))),
+        lambda controller: controller.services.put("net1", WEB),
+        lambda controller: controller.publisher.put(port),
+        lambda controller: controller.network_set(BACK),
+        lambda controller: attach(controller, task("b", ("net1", "10.0.1.11"), ("net2", "10.0.2.11"))),
+        lambda controller: controller.services.put("net1", MOVED),
         break_things,
         reconcile,
-        lambda engine: engine.publishing.remove("", "tcp", 8080),
-        lambda engine: engine.detach("a"),
+        lambda controller: controller.publisher.remove("", "tcp", 8080),
+        lambda controller: controller.detach("a"),
         fill_pool,
-        lambda engine: attach(engine, task("c", ("net2", "10.0.2.12"))),
-        lambda engine: engine.detach("c"),
+        lambda controller: attach(controller, task("c", ("net2", "10.0.2.12"))),
+        lambda controller: controller.detach("c"),
     ]
 
 
-def play(engine: NetworkController, root: str, begin: int) -> None:
+def run_scenario(controller: NetworkController, root: str, start: int) -> None:
     """Runs the remaining steps, retrying failed ones as the agent does."""
-    for number, act in list(enumerate(story(root)))[begin:]:
+    for number, step in list(enumerate(scenario(root)))[start:]:
         Path(root, "progress").write_text(str(number), encoding="ascii")
         for _ in range(3):
             try:
-                act(engine)
+                step(controller)
                 break
-            except (NetworkFailure, KernelError, OSError):
+            except (NetworkError, KernelError, OSError):
                 continue
         else:
-            raise AssertionError(f"act {number} fails again and again")
+            raise AssertionError(f"step {number} keeps failing")
 
 
 def _dumped(link: NetlinkSocket, request: Callable[[Family], Request]) -> list[bytes]:
     return [body for family in (IPV4, IPV6) for body in link.dump(request(family))]
 
 
-def seen(root: str) -> dict[str, Any]:
+def snapshot(root: str) -> dict[str, Any]:
     """Returns the stored state and the kernel state, without kernel-assigned numbers."""
-    found: dict[str, Any] = {"wanted": store.WantedStore(f"{root}/wanted", lambda _line, _failure: None).names()}
+    found: dict[str, Any] = {"wanted": store.DesiredStateStore(f"{root}/wanted", lambda _line, _failure: None).names()}
     namespaces = netns.Namespaces()
     for name in ("", *sorted(path.name for path in Path(root, "netns").iterdir())):
         fd = netns.open_namespace(f"{root}/netns/{name}") if name else os.dup(namespaces.home_fd)
@@ -229,12 +229,12 @@ def seen(root: str) -> dict[str, Any]:
             "rules": sorted(map(rt.read_rule_priority, _dumped(link, rt.list_rules))),
             "rule counts": {
                 f"{table.family.name} {chain}": len(tags)
-                for table in (nftables, nftables.of(IPV6))
+                for table in (nftables, nftables.for_family(IPV6))
                 for chain, tags in table.rule_tags(limits.TABLE).items()
             },
             "elements": {
                 f"{table.family.name} {each}": sorted(key.hex() for key in table.elements(limits.TABLE, each))
-                for table in (nftables, nftables.of(IPV6))
+                for table in (nftables, nftables.for_family(IPV6))
                 for each in sorted(table.sets(limits.TABLE))
             },
         }
@@ -254,19 +254,19 @@ def _task_links(found: dict[str, Any]) -> set[str]:
     }
 
 
-def finish(engine: NetworkController, root: str) -> dict[str, object]:
+def finish(controller: NetworkController, root: str) -> dict[str, object]:
     """Checks that one pass repairs everything, takes a snapshot and cleans up."""
-    engine.pool.close()
-    reconcile(engine)
-    left = reconcile(engine)
-    assert not left, f"the second pass still found {left}"
+    controller.pool.close()
+    reconcile(controller)
+    repairs = reconcile(controller)
+    assert not repairs, f"the second pass still found {repairs}"
     # The kernel removes the links of a released namespace asynchronously.
-    wanted = set(engine.tasks)
-    deadline = time.monotonic() + _FADING_S
-    while not _task_links(result := seen(root)) <= wanted:
-        assert time.monotonic() < deadline, f"links are left: {_task_links(result) - wanted}"
+    expected = set(controller.tasks)
+    deadline = time.monotonic() + _LINK_REMOVAL_TIMEOUT_S
+    while not _task_links(result := snapshot(root)) <= expected:
+        assert time.monotonic() < deadline, f"links are left: {_task_links(result) - expected}"
         time.sleep(0.01)
-    remove_everything(engine)
+    remove_everything(controller)
     assert not Path(root, "netns").exists()
     return result
 
@@ -287,37 +287,37 @@ def forked(work: Callable[[], object], report: Path) -> int:
     return os.waitstatus_to_exitcode(status)
 
 
-def trial(folder: Path, faults: Faults) -> tuple[object, int]:
+def trial(directory: Path, faults: Faults) -> tuple[object, int]:
     """Runs the scenario on a new node with one fault. Returns the final snapshot and the number of calls."""
     unshare(CLONE_NEWNET)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     # Link names are derived from the root, so it must be the same in every trial.
-    root = f"{folder}/node"
+    root = f"{directory}/node"
     for mounted in Path(root).glob("netns/*"):
         netns.release(str(mounted))
     shutil.rmtree(root, ignore_errors=True)
     Path(root).mkdir()
-    report = folder / "report"
+    report = directory / "report"
 
     def first() -> object:
         faults.install()
         try:
-            engine = make_engine(root)
-        except (NetworkFailure, KernelError, OSError):
+            controller = create_controller(root)
+        except (NetworkError, KernelError, OSError):
             # The real process would exit here, and the keeper would restart it.
-            os._exit(_CUT)
-        play(engine, root, 0)
+            os._exit(_CRASH_STATUS)
+        run_scenario(controller, root, 0)
         calls, faults.at = faults.count, -1
-        return [finish(engine, root), calls]
+        return [finish(controller, root), calls]
 
     def second() -> object:
         progress = Path(root, "progress")
-        engine = make_engine(root)
-        play(engine, root, int(progress.read_text(encoding="ascii")) if progress.exists() else 0)
-        return [finish(engine, root), 0]
+        controller = create_controller(root)
+        run_scenario(controller, root, int(progress.read_text(encoding="ascii")) if progress.exists() else 0)
+        return [finish(controller, root), 0]
 
     status = forked(first, report)
-    if status in (_CUT, 70):
+    if status in (_CRASH_STATUS, 70):
         forked(second, report)
     outcome = json.loads(report.read_text(encoding="utf-8"))
     if "error" in outcome:
@@ -325,13 +325,15 @@ def trial(folder: Path, faults: Faults) -> tuple[object, int]:
     return outcome["value"][0], outcome["value"][1]
 
 
-def difference(wanted: Any, found: Any, where: str = "") -> str:
+def first_difference(expected: Any, found: Any, where: str = "") -> str:
     """Describes the first difference between two snapshots."""
-    if isinstance(wanted, dict) and isinstance(found, dict) and wanted.keys() == found.keys():
+    if isinstance(expected, dict) and isinstance(found, dict) and expected.keys() == found.keys():
         return next(
-            difference(wanted[key], found[key], f"{where}/{key}") for key in wanted if wanted[key] != found[key]
+            first_difference(expected[key], found[key], f"{where}/{key}")
+            for key in expected
+            if expected[key] != found[key]
         )
-    return f"{where}: wanted {json.dumps(wanted)[:300]}, found {json.dumps(found)[:300]}"
+    return f"{where}: expected {json.dumps(expected)[:300]}, found {json.dumps(found)[:300]}"
 
 
 def main() -> None:
@@ -343,22 +345,22 @@ def main() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     assert libc.unshare(_CLONE_NEWNS) == 0
     assert libc.mount(b"none", b"/", None, _MS_PRIVATE_REC, None) == 0
-    folder = Path(tempfile.mkdtemp(prefix="orch-net-test-faults-", dir="/run"))
+    directory = Path(tempfile.mkdtemp(prefix="orch-net-test-faults-", dir="/run"))
     wrong: dict[str, str] = {}
     tried = 0
     try:
-        wanted, calls = trial(folder, Faults(-1, "none"))
+        expected, calls = trial(directory, Faults(-1, "none"))
         for number in range(options.first, calls, options.step):
-            for mode in ("refuse", "cut before", "cut after"):
+            for mode in ("refuse", "crash before", "crash after"):
                 tried += 1
                 try:
-                    outcome, _ = trial(folder, Faults(number, mode))
-                    if outcome != wanted:
-                        wrong[f"{mode} {number}"] = difference(wanted, outcome)
+                    outcome, _ = trial(directory, Faults(number, mode))
+                    if outcome != expected:
+                        wrong[f"{mode} {number}"] = first_difference(expected, outcome)
                 except AssertionError as failure:
                     wrong[f"{mode} {number}"] = str(failure)
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     json.dump({"calls": calls, "tried": tried, "wrong": wrong}, sys.stdout)
 
 

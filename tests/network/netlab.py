@@ -21,7 +21,7 @@ import pytest
 from orch_network.addresses import IPV4, format_address
 from orch_network.kernel.conntrack import tracked_addresses
 from orch_network.kernel.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, NetlinkSocket
-from orch_network.kernel.sublinks import knows_kind
+from orch_network.kernel.sublinks import supports_link_type
 from orch_network.protocol import Endpoint, Network, Service, Task, TaskAddress
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ _LIMIT_S = 20.0
 _libc = ctypes.PyDLL(None, use_errno=True)
 
 
-def world_name(mark: str) -> str:
+def namespace_name(mark: str) -> str:
     """Returns the name of a test namespace."""
     return f"orch-net-test-{mark}"
 
@@ -43,7 +43,7 @@ def until(attempt: Callable[[], T | None], limit_s: float = _LIMIT_S) -> T:
         value = attempt()
         if value:
             return value
-        assert time.monotonic() < deadline, "the condition did not come true in time"
+        assert time.monotonic() < deadline, "the condition was not met in time"
         time.sleep(POLL_S)
 
 
@@ -110,7 +110,7 @@ def family_of(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def ask(path: str, address: str, port: int, timeout_s: float = 3.0) -> dict[str, str]:
+def call_echo(path: str, address: str, port: int, timeout_s: float = 3.0) -> dict[str, str]:
     """Connects from a namespace over TCP and returns the echo server's response, or raises OSError."""
     with inside(path):
         client = socket.socket(family_of(address))
@@ -147,7 +147,7 @@ def udp_socket(path: str, timeout_s: float = 3.0, family: int = socket.AF_INET) 
 
 def resolve(path: str, name: str, kind: int = 1, *, tcp: bool = False) -> Any:
     """Queries 127.0.0.11 from a namespace and returns the response, parsed by dnslib."""
-    import dnslib  # noqa: PLC0415 -- slow to import; most tests do not ask
+    import dnslib  # noqa: PLC0415 -- slow to import
 
     question = dnslib.DNSRecord(q=dnslib.DNSQuestion(name, kind))
     with inside(path):
@@ -185,12 +185,12 @@ def tracked(path: str) -> set[str]:
         link.close()
 
 
-def need_kind(kind: str) -> None:
+def require_link_type(kind: str) -> None:
     """Skips the test if the kernel does not support a link type such as macvlan or vlan."""
     link = NetlinkSocket(NETLINK_ROUTE)
     try:
-        if not knows_kind(link, kind):
-            pytest.skip(f"this kernel has no {kind} (tests/guest runs these tests with one that has)")
+        if not supports_link_type(link, kind):
+            pytest.skip(f"this kernel does not support {kind} (tests/guest runs these tests on a kernel that does)")
     finally:
         link.close()
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FRONT, ask, inside, task, tool, udp_socket, until
+from network.netlab import FRONT, call_echo, inside, task, tool, udp_socket, until
 from orch_network.client import NetworkClient
 from orch_network.errors import Conflict
 from orch_network.host.features import can_encrypt
@@ -18,7 +18,7 @@ from orch_network.protocol import NodeKey, Remote, Service
 
 A, B = "203.0.113.1", "203.0.113.2"
 SECRET = "nobody-reads-this"
-SAFE = replace(FRONT, vni=4200, underlay=A, encrypted=True, mtu=1390)
+ENCRYPTED = replace(FRONT, vni=4200, underlay=A, encrypted=True, mtu=1390)
 
 
 class Pair:
@@ -26,47 +26,47 @@ class Pair:
 
     def __init__(self, first: Lab, second: Lab) -> None:
         self.labs = (first, second)
-        first.wire_to(second, A, B)
+        first.link_to(second, A, B)
         for lab in self.labs:
             lab.start()
         self.clients = (first.connect(), second.connect())
 
-    def introduce(self) -> None:
+    def exchange_keys(self) -> None:
         """Sends each node the other's public key, as the manager does."""
         first, second = self.clients
         first.encryption_keys_set([NodeKey(B, second.encryption_key())])
         second.encryption_keys_set([NodeKey(A, first.encryption_key())])
 
-    def fill(self) -> None:
+    def create_tasks(self) -> None:
         """Creates the network, a task on each node and the routes between them."""
-        for client, here, there, own, other in zip(
+        for client, local, remote, own, other in zip(
             self.clients, (A, B), (B, A), ("10.0.1.5", "10.0.1.6"), ("10.0.1.6", "10.0.1.5"), strict=True
         ):
-            client.network_set(replace(SAFE, underlay=here))
+            client.network_set(replace(ENCRYPTED, underlay=local))
             client.attach(task(f"t{own[-1]}", own))
-            client.services_set(SAFE.id, [Service("s", "s", remotes=(Remote(other, there),))])
+            client.services_set(ENCRYPTED.id, [Service("s", "s", remotes=(Remote(other, remote),))])
         for port, kind in ((80, "tcp"), (90, "udp")):
             self.labs[1].serve(self.labs[1].task_path("t6"), SECRET, port, kind=kind)
 
-    def asked(self, timeout_s: float = 3.0) -> str:
+    def server_name(self, timeout_s: float = 3.0) -> str:
         """Connects from the first task to the second and returns the server's name, or "" on failure."""
         with contextlib.suppress(OSError):
-            return ask(self.labs[0].task_path("t5"), "10.0.1.6", 80, timeout_s)["name"]
+            return call_echo(self.labs[0].task_path("t5"), "10.0.1.6", 80, timeout_s)["name"]
         return ""
 
     @contextlib.contextmanager
-    def listening(self) -> Iterator[list[bytes]]:
+    def capture(self) -> Iterator[list[bytes]]:
         """Captures the packets between the nodes in both directions."""
-        heard: list[bytes] = []
+        packets: list[bytes] = []
         with inside(self.labs[0].node_path):
-            ear = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
-        with ear:
-            ear.bind(("wire0", 3))
-            ear.setblocking(False)  # noqa: FBT003 -- the standard library's signature
-            yield heard
+            tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+        with tap:
+            tap.bind(("wire0", 3))
+            tap.setblocking(False)  # noqa: FBT003 -- the standard library's signature
+            yield packets
             with contextlib.suppress(BlockingIOError):
                 while True:
-                    heard.append(ear.recv(65_535))
+                    packets.append(tap.recv(65_535))
 
 
 def ports(packets: list[bytes]) -> set[int]:
@@ -78,16 +78,16 @@ def ports(packets: list[bytes]) -> set[int]:
 def pair(lab: Lab) -> Iterator[Pair]:
     """Yields two nodes that share an encrypted network. Skips the test if the kernel lacks WireGuard."""
     if not can_encrypt():
-        pytest.skip("this kernel has no WireGuard (tests/guest runs these tests with one that has)")
+        pytest.skip("this kernel does not support WireGuard (tests/guest runs these tests on a kernel that does)")
     other = Lab()
     try:
-        made = Pair(lab, other)
+        pair = Pair(lab, other)
         try:
-            made.introduce()
-            made.fill()
-            yield made
+            pair.exchange_keys()
+            pair.create_tasks()
+            yield pair
         finally:
-            for client in made.clients:
+            for client in pair.clients:
                 client.close()
     finally:
         other.close()
@@ -95,77 +95,77 @@ def pair(lab: Lab) -> Iterator[Pair]:
 
 def test_encrypted_network_requires_wireguard(lab: Lab, net: NetworkClient) -> None:
     """Without WireGuard, creating an encrypted network fails instead of falling back to plaintext."""
-    wanted = replace(SAFE, underlay=lab.NODE_ADDRESS)
+    desired = replace(ENCRYPTED, underlay=lab.NODE_ADDRESS)
     if net.encryption_key():
-        net.network_set(wanted)
-        assert "vx0" in tool(lab.router_path(SAFE.id), "ip", "link")
+        net.network_set(desired)
+        assert "vx0" in tool(lab.router_path(ENCRYPTED.id), "ip", "link")
         return
     with pytest.raises(Conflict, match="no WireGuard"):
-        net.network_set(wanted)
+        net.network_set(desired)
     assert not net.reconcile()
 
 
 def test_only_encrypted_packets_are_on_the_wire(pair: Pair) -> None:
     """Tasks can exchange full-size packets, and no plaintext appears between the nodes."""
-    with pair.listening() as heard:
-        assert until(pair.asked) == SECRET
-        with udp_socket(pair.labs[0].task_path("t5")) as whole:
-            whole.setsockopt(socket.IPPROTO_IP, 10, 2)  # do not fragment (IP_MTU_DISCOVER, IP_PMTUDISC_DO)
-            whole.connect(("10.0.1.6", 90))
-            whole.send(bytes(SAFE.mtu - 28))
-            assert SECRET.encode() in whole.recv(2048)
-    assert ports(heard) == {4790}
-    assert not any(SECRET.encode() in packet for packet in heard)
-    assert all(len(packet) <= 1514 for packet in heard)
+    with pair.capture() as packets:
+        assert until(pair.server_name) == SECRET
+        with udp_socket(pair.labs[0].task_path("t5")) as sender:
+            sender.setsockopt(socket.IPPROTO_IP, 10, 2)  # do not fragment (IP_MTU_DISCOVER, IP_PMTUDISC_DO)
+            sender.connect(("10.0.1.6", 90))
+            sender.send(bytes(ENCRYPTED.mtu - 28))
+            assert SECRET.encode() in sender.recv(2048)
+    assert ports(packets) == {4790}
+    assert not any(SECRET.encode() in packet for packet in packets)
+    assert all(len(packet) <= 1514 for packet in packets)
     assert not any(client.reconcile() for client in pair.clients)
 
 
 def test_encryption_fails_closed(pair: Pair) -> None:
     """No packet leaves the node while the WireGuard device is down or the peer is unknown."""
-    assert until(pair.asked) == SECRET
+    assert until(pair.server_name) == SECRET
     first = pair.labs[0]
     tool(str(first.root / "netns" / "encryption"), "ip", "link", "set", "wg0", "down")
-    with pair.listening() as heard:
-        assert pair.asked(1.0) == ""
-    assert not ports(heard)
+    with pair.capture() as packets:
+        assert pair.server_name(1.0) == ""
+    assert not ports(packets)
     pair.clients[0].encryption_keys_set([])
-    with pair.listening() as heard:
-        assert pair.asked(1.0) == ""
-    assert not ports(heard)
-    pair.introduce()
-    assert until(pair.asked) == SECRET
+    with pair.capture() as packets:
+        assert pair.server_name(1.0) == ""
+    assert not ports(packets)
+    pair.exchange_keys()
+    assert until(pair.server_name) == SECRET
 
 
 def test_unresponsive_peer_is_reported(pair: Pair) -> None:
     """The status lists a peer that never replies, for example because its key is wrong."""
-    assert until(pair.asked) == SECRET
+    assert until(pair.server_name) == SECRET
     assert pair.clients[0].status()["silent_nodes"] == []
     pair.clients[0].encryption_keys_set([NodeKey(B, "ab" * 32)])
-    assert pair.asked(1.0) == ""
+    assert pair.server_name(1.0) == ""
     assert pair.clients[0].status()["silent_nodes"] == [B]
 
 
 def test_plaintext_packets_are_ignored(pair: Pair) -> None:
     """Unencrypted VXLAN packets with the same VNI do not reach the network."""
-    assert until(pair.asked) == SECRET
+    assert until(pair.server_name) == SECRET
     first = pair.clients[0]
     first.detach("t5")
-    first.network_remove(SAFE.id)
-    first.network_set(replace(SAFE, encrypted=False))
+    first.network_remove(ENCRYPTED.id)
+    first.network_set(replace(ENCRYPTED, encrypted=False))
     first.attach(task("t5", "10.0.1.5"))
-    first.services_set(SAFE.id, [Service("s", "s", remotes=(Remote("10.0.1.6", B),))])
-    with pair.listening() as heard:
-        assert pair.asked(1.0) == ""
-    assert 4789 in ports(heard)
+    first.services_set(ENCRYPTED.id, [Service("s", "s", remotes=(Remote("10.0.1.6", B),))])
+    with pair.capture() as packets:
+        assert pair.server_name(1.0) == ""
+    assert 4789 in ports(packets)
 
 
 def test_key_lasts_as_long_as_the_device(pair: Pair) -> None:
     """The key survives kill -9, but a recreated device gets a new key."""
-    assert until(pair.asked) == SECRET
+    assert until(pair.server_name) == SECRET
     first = pair.labs[0]
     key = pair.clients[0].encryption_key()
     first.kill()
-    assert pair.asked() == SECRET
+    assert pair.server_name() == SECRET
     first.start()
     pair.clients[0].close()
     pair.clients = (first.connect(), pair.clients[1])
@@ -174,5 +174,5 @@ def test_key_lasts_as_long_as_the_device(pair: Pair) -> None:
     tool(str(first.root / "netns" / "encryption"), "ip", "link", "delete", "wg0")
     assert "encryption-link" in {repair["kind"] for repair in pair.clients[0].reconcile()}
     assert pair.clients[0].encryption_key() != key
-    pair.introduce()
-    assert until(pair.asked) == SECRET
+    pair.exchange_keys()
+    assert until(pair.server_name) == SECRET

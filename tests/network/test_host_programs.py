@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from network.netlab import FRONT, ask, task
+from network.netlab import FRONT, call_echo, task
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
 
@@ -19,16 +19,16 @@ def test_host_program_keeps_its_port(lab: Lab, net: NetworkClient) -> None:
     net.attach(task("web", "10.0.1.5"))
     lab.serve(lab.task_path("web"), "web", 80)
     port = PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=("10.0.1.5",))
-    for publish in (net.port_patch, lambda one: net.ports_set([one])):
+    for publish in (net.port_patch, lambda published: net.ports_set([published])):
         publish(port)
-        assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "program"
+        assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "program"
     (warning,) = net.status()["warnings"]
     assert warning.startswith("port 8080/tcp is not published on this node: ")
     lab.kill()
     lab.start()
     restarted = lab.connect()
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "program"
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "program"
     program.close()
     assert [repair["kind"] for repair in restarted.reconcile()] == ["taken-port"]
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
     restarted.close()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import BACK, FRONT, addresses, ask, ping, resolve, task, tool, udp_socket, until
+from network.netlab import BACK, FRONT, addresses, call_echo, ping, resolve, task, tool, udp_socket, until
 from orch_network.client import NetworkClient
 from orch_network.protocol import Endpoint, Network, PublishedPort, Service, Task, TaskAddress
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from network.conftest import Lab
 
 DUAL = replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1")
-ONLY = Network("net6", "six", "", "", subnet6="fd00:6::/64", gateway6="fd00:6::1")
+IPV6_ONLY = Network("net6", "six", "", "", subnet6="fd00:6::/64", gateway6="fd00:6::1")
 NODE, CLIENT = "2001:db8::1", "2001:db8::2"
 TYPE_AAAA, TYPE_PTR = 28, 12
 
@@ -34,7 +34,7 @@ def dual(lab: Lab, net: NetworkClient) -> NetworkClient:
     return net
 
 
-def both(task_id: str, number: int) -> Task:
+def dual_stack_task(task_id: str, number: int) -> Task:
     """Returns a task whose addresses end in .NUMBER and ::NUMBER."""
     return Task(task_id, (TaskAddress(DUAL.id, f"10.0.1.{number}", f"fd00:1::{number}"),), DUAL.id)
 
@@ -47,104 +47,106 @@ def web(*numbers: int) -> Service:
 
 def test_tasks_reach_each_other_in_both_families(lab: Lab, dual: NetworkClient) -> None:
     """Source addresses are preserved in both families, and a task has only its assigned addresses."""
-    made = dual.attach(both("a", 5))
-    dual.attach(both("b", 6))
+    namespace = dual.attach(dual_stack_task("a", 5))
+    dual.attach(dual_stack_task("b", 6))
     lab.serve(lab.task_path("b"), "b", 80)
-    assert ask(made, "10.0.1.6", 80) == {"name": "b", "client": "10.0.1.5"}
-    assert ask(made, "fd00:1::6", 80) == {"name": "b", "client": "fd00:1::5"}
-    listed = tool(made, "ip", "-6", "-o", "addr", "show", "dev", "eth0")
+    assert call_echo(namespace, "10.0.1.6", 80) == {"name": "b", "client": "10.0.1.5"}
+    assert call_echo(namespace, "fd00:1::6", 80) == {"name": "b", "client": "fd00:1::5"}
+    listed = tool(namespace, "ip", "-6", "-o", "addr", "show", "dev", "eth0")
     assert [line.split()[3] for line in listed.splitlines()] == ["fd00:1::5/128"]
 
 
 def test_ipv6_only_network(lab: Lab, dual: NetworkClient) -> None:
     """Tasks on an IPv6-only network have no IPv4 address, but reach each other and resolve names."""
-    dual.network_set(ONLY)
-    made = [dual.attach(Task(name, (TaskAddress(ONLY.id, "", f"fd00:6::{name}"),), ONLY.id)) for name in "ab"]
-    lab.serve(made[1], "b", 80)
+    dual.network_set(IPV6_ONLY)
+    namespace = [
+        dual.attach(Task(name, (TaskAddress(IPV6_ONLY.id, "", f"fd00:6::{name}"),), IPV6_ONLY.id)) for name in "ab"
+    ]
+    lab.serve(namespace[1], "b", 80)
     dual.services_set(
-        ONLY.id, [Service("id-web", "web", (), "", (Endpoint("b", 1, "", (), "fd00:6::b"),), vip6="fd00:6::100")]
+        IPV6_ONLY.id, [Service("id-web", "web", (), "", (Endpoint("b", 1, "", (), "fd00:6::b"),), vip6="fd00:6::100")]
     )
-    assert ask(made[0], "fd00:6::100", 80) == {"name": "b", "client": "fd00:6::a"}
-    assert "inet " not in tool(made[0], "ip", "addr", "show", "dev", "eth0")
-    assert addresses(resolve(made[0], "web", TYPE_AAAA)) == ["fd00:6::100"]
-    assert addresses(resolve(made[0], "web")) == []
+    assert call_echo(namespace[0], "fd00:6::100", 80) == {"name": "b", "client": "fd00:6::a"}
+    assert "inet " not in tool(namespace[0], "ip", "addr", "show", "dev", "eth0")
+    assert addresses(resolve(namespace[0], "web", TYPE_AAAA)) == ["fd00:6::100"]
+    assert addresses(resolve(namespace[0], "web")) == []
 
 
 def test_networks_are_isolated(lab: Lab, dual: NetworkClient) -> None:
     """Connecting to an address on another network fails immediately."""
     twin = replace(DUAL, id="twin", name="twin")
     dual.network_set(twin)
-    a = dual.attach(both("a", 5))
+    a = dual.attach(dual_stack_task("a", 5))
     dual.attach(Task("c", (TaskAddress("twin", "10.0.1.9", "fd00:1::9"),), "twin"))
     lab.serve(lab.task_path("c"), "c", 80)
     with pytest.raises(OSError) as caught:  # noqa: PT011
-        ask(a, "fd00:1::9", 80)
+        call_echo(a, "fd00:1::9", 80)
     assert caught.value.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
 def test_task_cannot_spoof_its_source_address(lab: Lab, dual: NetworkClient) -> None:
     """The router drops packets whose IPv6 source is not the task's address."""
-    a = dual.attach(both("a", 5))
-    dual.attach(both("b", 6))
+    a = dual.attach(dual_stack_task("a", 5))
+    dual.attach(dual_stack_task("b", 6))
     lab.serve(lab.task_path("b"), "b", 90, kind="udp")
     tool(a, "ip", "addr", "add", "fd00:1::77/128", "dev", "eth0", "nodad")
-    with udp_socket(a, 3, socket.AF_INET6) as honest, udp_socket(a, 0.4, socket.AF_INET6) as thief:
-        honest.sendto(b"?", ("fd00:1::6", 90))
-        assert honest.recv(2048)
-        thief.bind(("fd00:1::77", 0))
-        thief.sendto(b"?", ("fd00:1::6", 90))
+    with udp_socket(a, 3, socket.AF_INET6) as genuine, udp_socket(a, 0.4, socket.AF_INET6) as spoofed:
+        genuine.sendto(b"?", ("fd00:1::6", 90))
+        assert genuine.recv(2048)
+        spoofed.bind(("fd00:1::77", 0))
+        spoofed.sendto(b"?", ("fd00:1::6", 90))
         with pytest.raises(TimeoutError):
-            thief.recv(2048)
+            spoofed.recv(2048)
 
 
 def test_vip_balances_and_preserves_the_client_address(lab: Lab, dual: NetworkClient) -> None:
     """An IPv6 VIP reaches every backend, including the caller itself, and other backends see the client's address."""
-    a = dual.attach(both("t5", 5))
+    a = dual.attach(dual_stack_task("t5", 5))
     for number in (6, 7):
-        dual.attach(both(f"t{number}", number))
+        dual.attach(dual_stack_task(f"t{number}", number))
     for number in (5, 6, 7):
         lab.serve(lab.task_path(f"t{number}"), f"t{number}", 80)
     dual.services_set(DUAL.id, [web(6, 7)])
-    answers = Counter(tuple(sorted(ask(a, "fd00:1::100", 80).items())) for _ in range(40))
+    answers = Counter(tuple(sorted(call_echo(a, "fd00:1::100", 80).items())) for _ in range(40))
     assert {dict(each)["name"] for each in answers} == {"t6", "t7"}
     assert {dict(each)["client"] for each in answers} == {"fd00:1::5"}
     dual.services_set(DUAL.id, [web(5)])
-    assert ask(a, "fd00:1::100", 80)["name"] == "t5"
+    assert call_echo(a, "fd00:1::100", 80)["name"] == "t5"
     assert ping(lab.task_path("t6"), "fd00:1::100") == "fd00:1::100"
 
 
 def test_a_published_port_answers_on_all_addresses_of_the_node(lab: Lab, dual: NetworkClient) -> None:
     """A published port preserves client addresses in both families, and the node can reach it at [::1]."""
-    a = dual.attach(both("a", 5))
+    a = dual.attach(dual_stack_task("a", 5))
     lab.serve(a, "a", 80)
-    ends = ("10.0.1.5", "fd00:1::5")
-    dual.ports_set([PublishedPort("tcp", 8080, DUAL.id, "id", 80, endpoints=ends)])
-    assert ask(lab.client_path, NODE, 8080) == {"name": "a", "client": CLIENT}
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080) == {"name": "a", "client": lab.CLIENT_ADDRESS}
+    endpoints = ("10.0.1.5", "fd00:1::5")
+    dual.ports_set([PublishedPort("tcp", 8080, DUAL.id, "id", 80, endpoints=endpoints)])
+    assert call_echo(lab.client_path, NODE, 8080) == {"name": "a", "client": CLIENT}
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080) == {"name": "a", "client": lab.CLIENT_ADDRESS}
     for address in ("127.0.0.1", "::1", NODE):
-        assert ask(lab.node_path, address, 8080)["name"] == "a"
-    assert ask(a, NODE, 8080)["name"] == "a"
-    for host_ip, there, not_there in (
+        assert call_echo(lab.node_path, address, 8080)["name"] == "a"
+    assert call_echo(a, NODE, 8080)["name"] == "a"
+    for host_ip, open_address, closed_address in (
         ("::", NODE, lab.NODE_ADDRESS),
         (NODE, NODE, "::1"),
         ("0.0.0.0", "127.0.0.1", NODE),
     ):
-        dual.ports_set([PublishedPort("tcp", 8081, DUAL.id, "id", 80, host_ip, ends)])
-        assert ask(lab.node_path, there, 8081)["name"] == "a"
+        dual.ports_set([PublishedPort("tcp", 8081, DUAL.id, "id", 80, host_ip, endpoints)])
+        assert call_echo(lab.node_path, open_address, 8081)["name"] == "a"
         with pytest.raises(ConnectionRefusedError):
-            ask(lab.node_path, not_there, 8081)
+            call_echo(lab.node_path, closed_address, 8081)
 
 
 def test_outbound_traffic_is_masqueraded(lab: Lab, dual: NetworkClient) -> None:
     """Outbound IPv6 connections use the node's address, and are rejected on an internal network."""
     inner = Network("inner", "inner", "", "", internal=True, subnet6="fd00:7::/64", gateway6="fd00:7::1")
     dual.network_set(inner)
-    a = dual.attach(both("a", 5))
+    a = dual.attach(dual_stack_task("a", 5))
     b = dual.attach(Task("b", (TaskAddress("inner", "", "fd00:7::5"),), "inner"))
     lab.serve(lab.client_path, "world", 80)
-    assert ask(a, CLIENT, 80) == {"name": "world", "client": NODE}
-    with pytest.raises(OSError):  # noqa: PT011 -- what "prohibited" is to a socket differs between kernels
-        ask(b, CLIENT, 80)
+    assert call_echo(a, CLIENT, 80) == {"name": "world", "client": NODE}
+    with pytest.raises(OSError):  # noqa: PT011 -- the errno depends on the kernel version
+        call_echo(b, CLIENT, 80)
 
 
 def test_default_route_is_chosen_per_family(lab: Lab, dual: NetworkClient) -> None:
@@ -152,18 +154,18 @@ def test_default_route_is_chosen_per_family(lab: Lab, dual: NetworkClient) -> No
     dual.network_set(BACK)
     both_networks = (TaskAddress(BACK.id, "10.0.2.5"), TaskAddress(DUAL.id, "10.0.1.5", "fd00:1::5"))
     a = dual.attach(Task("a", both_networks, BACK.id))
-    b = dual.attach(both("b", 6))
+    b = dual.attach(dual_stack_task("b", 6))
     lab.serve(lab.client_path, "world", 80)
     lab.serve(a, "a", 80)
-    assert ask(a, CLIENT, 80)["client"] == NODE
-    assert ask(a, lab.CLIENT_ADDRESS, 80)["client"] == lab.NODE_ADDRESS
-    assert ask(b, "fd00:1::5", 80)["client"] == "fd00:1::6"
-    assert ask(dual.attach(task("c", "10.0.2.6", BACK)), "10.0.2.5", 80)["client"] == "10.0.2.6"
+    assert call_echo(a, CLIENT, 80)["client"] == NODE
+    assert call_echo(a, lab.CLIENT_ADDRESS, 80)["client"] == lab.NODE_ADDRESS
+    assert call_echo(b, "fd00:1::5", 80)["client"] == "fd00:1::6"
+    assert call_echo(dual.attach(task("c", "10.0.2.6", BACK)), "10.0.2.5", 80)["client"] == "10.0.2.6"
 
 
 def test_names_have_addresses_of_both_families(lab: Lab, dual: NetworkClient) -> None:
     """A, AAAA and ip6.arpa queries resolve. A query for a family that the name lacks gets an empty answer."""
-    a = dual.attach(both("t5", 5))
+    a = dual.attach(dual_stack_task("t5", 5))
     lone = Service("id-four", "four", (), "10.0.1.101", ())
     dual.services_set(DUAL.id, [web(5, 6), lone])
     assert addresses(resolve(a, "web")) == ["10.0.1.100"]
@@ -178,27 +180,27 @@ def test_names_have_addresses_of_both_families(lab: Lab, dual: NetworkClient) ->
 
 def test_udp_flows_leave_a_removed_backend(lab: Lab, dual: NetworkClient) -> None:
     """A UDP client of an IPv6 VIP moves to the remaining backend."""
-    a = dual.attach(both("a", 9))
+    a = dual.attach(dual_stack_task("a", 9))
     for number in (5, 6):
-        lab.serve(dual.attach(both(f"t{number}", number)), f"t{number}", 90, kind="udp")
+        lab.serve(dual.attach(dual_stack_task(f"t{number}", number)), f"t{number}", 90, kind="udp")
     dual.services_set(DUAL.id, [web(5)])
     with udp_socket(a, 1, socket.AF_INET6) as client:
         client.connect(("fd00:1::100", 90))
 
-        def asked() -> bytes:
+        def exchange() -> bytes:
             client.send(b"?")
             with contextlib.suppress(TimeoutError):  # a reply is lost if its flow was just flushed
                 return client.recv(2048)
             return b""
 
-        assert until(lambda: b"t5" in asked())
+        assert until(lambda: b"t5" in exchange())
         dual.services_set(DUAL.id, [web(6)])
-        assert until(lambda: b"t6" in asked())
+        assert until(lambda: b"t6" in exchange())
 
 
 def test_manual_changes_are_repaired(lab: Lab, dual: NetworkClient) -> None:
     """One pass restores IPv6 addresses, routes, neighbours, rules, tables and elements, and counts the repairs."""
-    a = dual.attach(both("t5", 5))
+    a = dual.attach(dual_stack_task("t5", 5))
     lab.serve(a, "a", 80)
     dual.services_set(DUAL.id, [web(5)])
     dual.ports_set([PublishedPort("tcp", 8080, DUAL.id, "id-web", 80, endpoints=("10.0.1.5", "fd00:1::5"))])
@@ -227,26 +229,26 @@ def test_manual_changes_are_repaired(lab: Lab, dual: NetworkClient) -> None:
         dual.reconcile()  # the firewall watch may have repaired the node's table already
         assert dual.stats()["repairs"].get(kind, 0) > before, command
         assert dual.reconcile() == [], command
-        assert ask(lab.client_path, NODE, 8080) == {"name": "a", "client": CLIENT}, command
-        assert ask(lab.node_path, "::1", 8080)["name"] == "a", command
-        assert ask(a, "fd00:1::100", 80)["name"] == "a", command
+        assert call_echo(lab.client_path, NODE, 8080) == {"name": "a", "client": CLIENT}, command
+        assert call_echo(lab.node_path, "::1", 8080)["name"] == "a", command
+        assert call_echo(a, "fd00:1::100", 80)["name"] == "a", command
 
 
 def test_restart_adopts_ipv6_state(lab: Lab, dual: NetworkClient) -> None:
     """After kill -9, the IPv6 state needs no repair and can still be changed and removed."""
-    a = dual.attach(both("t5", 5))
+    a = dual.attach(dual_stack_task("t5", 5))
     lab.serve(a, "a", 80)
     dual.services_set(DUAL.id, [web(5)])
     dual.ports_set([PublishedPort("tcp", 8080, DUAL.id, "id-web", 80, endpoints=("10.0.1.5", "fd00:1::5"))])
     lab.kill()
-    assert ask(lab.client_path, NODE, 8080)["name"] == "a"
+    assert call_echo(lab.client_path, NODE, 8080)["name"] == "a"
     lab.start()
     client = lab.connect()
     repaired = client.stats()["repairs"]
     assert set(repaired) <= {"task-sockets"}, repaired
     client.ports_set([])
     with pytest.raises(ConnectionRefusedError):
-        ask(lab.client_path, NODE, 8080)
+        call_echo(lab.client_path, NODE, 8080)
     client.shutdown(remove=True)
     client.close()
     assert lab.netd is not None
@@ -276,13 +278,13 @@ def test_forwarding_keeps_the_default_route_of_the_host(lab: Lab, net: NetworkCl
 def test_cloud_metadata_is_blocked_unless_the_network_allows_it(lab: Lab, dual: NetworkClient) -> None:
     """Only the node and tasks of a network with the option reach a decoy metadata service, in both families."""
     dual.network_set(replace(DUAL, id="open", name="open", cloud_metadata=True))
-    blocked = dual.attach(both("a", 5))
+    blocked = dual.attach(dual_stack_task("a", 5))
     allowed = dual.attach(Task("b", (TaskAddress("open", "10.0.1.9", "fd00:1::9"),), "open"))
     # The lab's only default routes end in the client's namespace, which has no way out.
     lab.serve(lab.client_path, "decoy", 80)
     for address in ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254"):
         tool(lab.client_path, "ip", "addr", "add", address, "dev", "lo")
-        assert ask(lab.node_path, address, 80)["name"] == "decoy"
-        assert ask(allowed, address, 80)["name"] == "decoy"
+        assert call_echo(lab.node_path, address, 80)["name"] == "decoy"
+        assert call_echo(allowed, address, 80)["name"] == "decoy"
         with pytest.raises(OSError, match=r"No route to host|Permission denied|unreachable"):
-            ask(blocked, address, 80)
+            call_echo(blocked, address, 80)

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FIREWALL, FRONT, ask, service, task, tool, udp_socket
+from network.netlab import FIREWALL, FRONT, call_echo, service, task, tool, udp_socket
 from orch_network.protocol import PublishedPort, Remote
 
 ENTRY, HOME = "203.0.113.1", "203.0.113.2"
@@ -20,21 +20,23 @@ def entry(lab: Lab) -> Iterator[Lab]:
     """Yields a node that publishes two ports of a service whose task runs on a second node."""
     home = Lab()
     try:
-        lab.wire_to(home, ENTRY, HOME)
+        lab.link_to(home, ENTRY, HOME)
         for each in (lab, home):
             tool(each.node_path, "nft", "-f", FIREWALL)
             each.start()
         web = service("web", "10.0.1.2", ("web", "10.0.1.10"))
-        with home.connect() as there:
-            there.network_set(replace(FRONT, vni=4711, underlay=HOME))
-            there.attach(task("web", "10.0.1.10"))
-            there.service_patch(FRONT.id, replace(web, peers=(ENTRY,)))
-        with lab.connect() as here:
-            here.network_set(replace(FRONT, vni=4711, underlay=ENTRY))
-            here.service_patch(FRONT.id, replace(web, remotes=(Remote("10.0.1.10", HOME),)))
+        with home.connect() as home_client:
+            home_client.network_set(replace(FRONT, vni=4711, underlay=HOME))
+            home_client.attach(task("web", "10.0.1.10"))
+            home_client.service_patch(FRONT.id, replace(web, peers=(ENTRY,)))
+        with lab.connect() as entry_client:
+            entry_client.network_set(replace(FRONT, vni=4711, underlay=ENTRY))
+            entry_client.service_patch(FRONT.id, replace(web, remotes=(Remote("10.0.1.10", HOME),)))
             for kind, number in (("tcp", 80), ("udp", 53)):
                 home.serve(home.task_path("web"), "web", number, kind=kind)
-                here.port_patch(PublishedPort(kind, 8000 + number, FRONT.id, web.id, number, endpoints=("10.0.1.10",)))
+                entry_client.port_patch(
+                    PublishedPort(kind, 8000 + number, FRONT.id, web.id, number, endpoints=("10.0.1.10",))
+                )
         yield lab
     finally:
         home.close()
@@ -43,7 +45,7 @@ def entry(lab: Lab) -> Iterator[Lab]:
 def test_port_is_forwarded_to_another_node(entry: Lab) -> None:
     """The task responds over TCP and UDP, and sees the entry node as its client."""
     expected = {"name": "web", "client": ENTRY}
-    assert ask(entry.client_path, entry.NODE_ADDRESS, 8080) == expected
+    assert call_echo(entry.client_path, entry.NODE_ADDRESS, 8080) == expected
     with udp_socket(entry.client_path) as client:
         client.sendto(b"?", (entry.NODE_ADDRESS, 8053))
         data, source = client.recvfrom(2048)

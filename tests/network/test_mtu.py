@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from network.netlab import BACK, FRONT, ask, task, tool
+from network.netlab import BACK, FRONT, call_echo, task, tool
 from orch_network.client import NetworkClient
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def test_mtu_changes_while_tasks_run(lab: Lab, net: NetworkClient) -> None:
         assert mtus(lab.router_path(FRONT.id), "t-", "up0", "vx0") == {str(mtu)}
         assert mtus(lab.node_path, "orn-") == {str(mtu), str(BACK.mtu)}
         assert mtus(other, "eth") == {str(BACK.mtu)}
-        assert ask(path, "10.0.1.6", 80)["name"] == "c"
+        assert call_echo(path, "10.0.1.6", 80)["name"] == "c"
         assert not net.reconcile()
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, ask, inside, task, until
+from network.netlab import FRONT, call_echo, inside, task, until
 from orch_agent.daemon.upgrade import network_process_ids, replace_outdated_network_processes
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
@@ -46,14 +46,14 @@ class Node:
 
     def proxies(self) -> list[int]:
         """Returns the PIDs of this node's proxies, identified by their directory argument."""
-        folder = f"{self.lab.root}/proxy".encode()
+        directory = f"{self.lab.root}/proxy".encode()
         found = []
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             try:
                 words = path.read_bytes().split(b"\0")
             except (FileNotFoundError, ProcessLookupError):
                 continue
-            if b"orch_network.proxy.main" in words and folder in words:
+            if b"orch_network.proxy.main" in words and directory in words:
                 found.append(int(path.parent.name))
         return found
 
@@ -99,12 +99,12 @@ def node(lab: Lab) -> Iterator[Node]:
     client = lab.connect()
     client.network_set(FRONT)
     client.attach(task("web", WEB))
-    made = Node(lab, client)
-    yield made
+    node = Node(lab, client)
+    yield node
     client.close()
     lab.netd.send_signal(signal.SIGTERM)
     lab.netd.wait(20)
-    assert not made.proxies()
+    assert not node.proxies()
 
 
 def server(node: Node) -> socket.socket:
@@ -133,12 +133,12 @@ def test_task_receives_the_client_address(node: Node) -> None:
                 accepted, _ = web.accept()
                 with accepted:
                     accepted.settimeout(20)
-                    told = read_all(accepted)
+                    received = read_all(accepted)
             if version == 1:
-                assert told == f"PROXY TCP4 192.0.2.2 192.0.2.1 {own_port} 8080\r\nhello".encode()
+                assert received == f"PROXY TCP4 192.0.2.2 192.0.2.1 {own_port} 8080\r\nhello".encode()
             else:
-                assert told[12:24] == bytes.fromhex("2111000c c0000202 c0000201")
-                assert told[24:] == own_port.to_bytes(2, "big") + (8080).to_bytes(2, "big") + b"hello"
+                assert received[12:24] == bytes.fromhex("2111000c c0000202 c0000201")
+                assert received[24:] == own_port.to_bytes(2, "big") + (8080).to_bytes(2, "big") + b"hello"
 
 
 def test_half_closed_connections_are_relayed(node: Node) -> None:
@@ -146,18 +146,18 @@ def test_half_closed_connections_are_relayed(node: Node) -> None:
     node.publish()
     sent = os.urandom(5 * MIB)
     with server(node) as web, node.connect() as client:
-        talk = threading.Thread(target=lambda: (client.sendall(sent), client.shutdown(socket.SHUT_WR)))
-        talk.start()
+        upload = threading.Thread(target=lambda: (client.sendall(sent), client.shutdown(socket.SHUT_WR)))
+        upload.start()
         accepted, _ = web.accept()
         with accepted:
             accepted.settimeout(20)
             received = read_all(accepted)[28:]
             assert hashlib.sha256(received).digest() == hashlib.sha256(sent).digest()
-            talk.join()
-            back = threading.Thread(target=lambda: (accepted.sendall(received), accepted.shutdown(socket.SHUT_WR)))
-            back.start()
+            upload.join()
+            download = threading.Thread(target=lambda: (accepted.sendall(received), accepted.shutdown(socket.SHUT_WR)))
+            download.start()
             assert hashlib.sha256(read_all(client)).digest() == hashlib.sha256(sent).digest()
-            back.join()
+            download.join()
 
 
 def test_a_reset_is_passed_on(node: Node) -> None:
@@ -197,12 +197,12 @@ def test_proxy_exits_when_no_port_needs_it(node: Node) -> None:
     node.lab.serve(node.lab.task_path("web"), "web", 80)
     plain = PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=(WEB,))
     node.net.port_patch(plain)
-    assert ask(node.lab.client_path, node.lab.NODE_ADDRESS, 8080)["client"] == node.lab.CLIENT_ADDRESS
+    assert call_echo(node.lab.client_path, node.lab.NODE_ADDRESS, 8080)["client"] == node.lab.CLIENT_ADDRESS
     node.net.port_remove("tcp", 8081)
     node.net.port_remove("tcp", 8080)
     until(lambda: not node.proxies())
     with pytest.raises(OSError) as caught:  # noqa: PT011
-        ask(node.lab.client_path, node.lab.NODE_ADDRESS, 8081)
+        call_echo(node.lab.client_path, node.lab.NODE_ADDRESS, 8081)
     assert caught.value.errno == errno.ECONNREFUSED
     node.publish(published=8081)
     assert len(node.proxies()) == 1
@@ -213,8 +213,8 @@ def test_ipv6_clients_reach_an_ipv4_only_network(node: Node) -> None:
     node.lab.serve(node.lab.task_path("web"), "web", 80)
     node.net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=(WEB,)))
     until(lambda: node.proxies() and node.is_open(8080))
-    assert ask(node.lab.node_path, "::1", 8080)["name"] == "web"
-    assert ask(node.lab.client_path, node.lab.NODE_ADDRESS, 8080)["client"] == node.lab.CLIENT_ADDRESS
+    assert call_echo(node.lab.node_path, "::1", 8080)["name"] == "web"
+    assert call_echo(node.lab.client_path, node.lab.NODE_ADDRESS, 8080)["client"] == node.lab.CLIENT_ADDRESS
 
 
 def test_an_outdated_proxy_drains_its_connections(node: Node) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, ask, family_of, inside, ping, task, udp_socket, until
+from network.netlab import FRONT, call_echo, family_of, inside, ping, task, udp_socket, until
 from orch_network import limits
 from orch_network.addresses import mac_of
 from orch_network.client import NetworkClient
@@ -90,7 +90,7 @@ def test_a_task_cannot_impersonate_another_host(lab: Lab, net: NetworkClient) ->
         reply = struct.pack(">HHBBH", 1, 0x0800, 6, 4, 2) + claim + claim
         raw.sendto(reply, ("eth0", ETH_P_ARP, 0, 0, limits.GATEWAY_MAC))
     lab.serve(victim, "victim", 80)
-    assert ask(peer, "10.0.1.6", 80)["name"] == "victim"
+    assert call_echo(peer, "10.0.1.6", 80)["name"] == "victim"
 
 
 def _vxlan_packet(vni: int, node: str, source: str, destination: str) -> bytes:

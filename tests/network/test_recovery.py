@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import BACK, FRONT, addresses, ask, resolve, service, task, tool, until
+from network.netlab import BACK, FRONT, addresses, call_echo, resolve, service, task, tool, until
 from orch_network.client import NetworkClient
-from orch_network.errors import Conflict, ConnectionLost, InvalidRequest, NetworkFailure, UnknownObject
+from orch_network.errors import Conflict, ConnectionLost, InvalidRequest, NetworkError, UnknownObject
 from orch_network.protocol import PublishedPort
-from orch_network.store import WantedStore
+from orch_network.store import DesiredStateStore
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -39,10 +39,10 @@ def _stack(lab: Lab, net: NetworkClient) -> None:
 def _check_stack(lab: Lab) -> None:
     path = lab.task_path("client")
     assert addresses(resolve(path, "web")) == ["10.0.1.2"]
-    assert {ask(path, "10.0.1.2", 80)["name"] for _ in range(30)} == {"web0", "web1"}
-    assert ask(path, "10.0.1.10", 80)["client"] == "10.0.1.5"
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
-    assert ask(lab.node_path, "127.0.0.1", 8080)
+    assert {call_echo(path, "10.0.1.2", 80)["name"] for _ in range(30)} == {"web0", "web1"}
+    assert call_echo(path, "10.0.1.10", 80)["client"] == "10.0.1.5"
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
+    assert call_echo(lab.node_path, "127.0.0.1", 8080)
 
 
 def _links(path: str) -> list[str]:
@@ -56,7 +56,7 @@ def test_restart_does_not_interrupt_traffic(lab: Lab, net: NetworkClient) -> Non
     _stack(lab, net)
     before = tool(lab.router_path("net1"), "nft", "-s", "list", "ruleset")
     lab.kill()
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
     lab.start()
     with lab.connect() as again:
         assert set(again.stats()["repairs"]) <= {"task-sockets"}
@@ -69,7 +69,7 @@ def test_restart_does_not_interrupt_traffic(lab: Lab, net: NetworkClient) -> Non
 def test_node_converges_after_kills_during_attach_and_detach(lab: Lab) -> None:
     """After ten kills, all acknowledged tasks exist and all detached tasks are gone."""
     lab.start()
-    wanted: set[int] = set()
+    desired: set[int] = set()
     net = lab.connect()
     net.network_set(FRONT)
     number = 0
@@ -80,12 +80,12 @@ def test_node_converges_after_kills_during_attach_and_detach(lab: Lab) -> None:
         try:
             while True:
                 number = (number + 1) % 200
-                if number in wanted:
+                if number in desired:
                     net.detach(f"t{number}")
-                    wanted.discard(number)
+                    desired.discard(number)
                 else:
                     net.attach(task(f"t{number}", f"10.0.1.{number + 10}"))
-                    wanted.add(number)
+                    desired.add(number)
         except ConnectionLost:
             net.close()
         timer.join()
@@ -93,20 +93,20 @@ def test_node_converges_after_kills_during_attach_and_detach(lab: Lab) -> None:
         lab.start()
         net = lab.connect()
         # The interrupted request may or may not have taken effect. Retry it, as the agent would.
-        if number in wanted:
+        if number in desired:
             net.detach(f"t{number}")
-            wanted.discard(number)
+            desired.discard(number)
         else:
             net.attach(task(f"t{number}", f"10.0.1.{number + 10}"))
-            wanted.add(number)
+            desired.add(number)
         assert [repair for repair in net.reconcile() if repair["kind"] == "failed"] == []
     mounted = {path.name for path in (lab.root / "netns").iterdir()}
-    assert mounted == {"net-net1"} | {f"task-t{number}" for number in wanted}
+    assert mounted == {"net-net1"} | {f"task-t{number}" for number in desired}
     routes = tool(lab.router_path("net1"), "ip", "-4", "route", "show")
     assert {line.split()[0] for line in routes.splitlines() if " dev t-" in line} == {
-        f"10.0.1.{number + 10}" for number in wanted
+        f"10.0.1.{number + 10}" for number in desired
     }
-    names = {f"t{number}" for number in wanted}
+    names = {f"t{number}" for number in desired}
     until(lambda: {name for name in _links(lab.router_path("net1")) if name not in ("lo", "up0")} == names)
     net.close()
 
@@ -202,7 +202,7 @@ def test_attach_and_detach_leak_nothing(lab: Lab, net: NetworkClient) -> None:
     assert net.reconcile() == []
     until(lambda: _links(lab.router_path("net1")) == base)
     assert [path.name for path in (lab.root / "netns").iterdir()] == ["net-net1"]
-    assert WantedStore(str(lab.root / "wanted"), lambda _line, _failure: None).names() == ["network+net1"]
+    assert DesiredStateStore(str(lab.root / "wanted"), lambda _line, _failure: None).names() == ["network+net1"]
 
 
 def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None:
@@ -212,7 +212,7 @@ def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None
     for number in range(5):
         net.attach(task(f"web{number}", "10.0.1.10"))
         lab.serve(lab.task_path(f"web{number}"), f"web{number}", 80)
-        assert ask(client, "10.0.1.10", 80)["name"] == f"web{number}"
+        assert call_echo(client, "10.0.1.10", 80)["name"] == f"web{number}"
         net.detach(f"web{number}")
 
 
@@ -238,7 +238,7 @@ def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> N
         "add rule ip orch user ip saddr 192.0.2.2 meta l4proto tcp ct original proto-dst 8080 reject",
     )
     with pytest.raises(ConnectionRefusedError):
-        ask(lab.client_path, lab.NODE_ADDRESS, 8080)
+        call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)
     tool(lab.node_path, "nft", "flush", "chain", "ip", "orch", "forward")
     net.reconcile()
     lab.kill()
@@ -246,7 +246,7 @@ def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> N
     with lab.connect():
         assert "proto-dst 8080" in tool(lab.node_path, "nft", "list", "chain", "ip", "orch", "user")
         with pytest.raises(ConnectionRefusedError):
-            ask(lab.client_path, lab.NODE_ADDRESS, 8080)
+            call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)
 
 
 def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: NetworkClient) -> None:
@@ -352,7 +352,7 @@ def test_bad_requests_are_refused_and_change_nothing(lab: Lab, net: NetworkClien
     """Each invalid request gets the right kind of error, which names the cause, and has no effect."""
     net.network_set(FRONT)
     net.attach(task("a", "10.0.1.5"))
-    refused: list[tuple[type[NetworkFailure], str, dict[str, object]]] = [
+    refused: list[tuple[type[NetworkError], str, dict[str, object]]] = [
         (InvalidRequest, "unknown operation", {"op": "nonsense"}),
         (InvalidRequest, "unknown key 'extra'", {"op": "status", "extra": 1}),
         (InvalidRequest, "is not an IPv4 subnet", {"op": "network_set", "network": _network(subnet="10.0.1.0")}),

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from network.conftest import Lab
-from network.netlab import BACK, FRONT, ask, inside, service, task, tool
+from network.netlab import BACK, FRONT, call_echo, inside, service, task, tool
 from orch_agent.host.routes import host_routes, watch_routes
 from orch_network.client import NetworkClient
 from orch_network.protocol import Task, TaskAddress
@@ -22,22 +22,22 @@ def test_running_tasks_reach_an_added_subnet(lab: Lab, net: NetworkClient) -> No
     net.service_patch(FRONT.id, service("web", "10.0.4.1", ("new", "10.0.5.9")))
     for path, name in ((old, "old"), (new, "new"), (lab.client_path, "outside")):
         lab.serve(path, name, 80)
-    assert ask(old, "10.0.4.1", 80) == {"name": "new", "client": "10.0.1.5"}
-    assert ask(new, "10.0.1.5", 80) == {"name": "old", "client": "10.0.5.9"}
-    assert ask(new, "10.0.4.1", 80)["name"] == "new"
-    assert ask(new, lab.CLIENT_ADDRESS, 80) == {"name": "outside", "client": lab.NODE_ADDRESS}
+    assert call_echo(old, "10.0.4.1", 80) == {"name": "new", "client": "10.0.1.5"}
+    assert call_echo(new, "10.0.1.5", 80) == {"name": "old", "client": "10.0.5.9"}
+    assert call_echo(new, "10.0.4.1", 80)["name"] == "new"
+    assert call_echo(new, lab.CLIENT_ADDRESS, 80) == {"name": "outside", "client": lab.NODE_ADDRESS}
     lab.kill()
     lab.start()
     with lab.connect() as restarted:
         assert not restarted.reconcile()
-    assert ask(old, "10.0.4.1", 80)["name"] == "new"
+    assert call_echo(old, "10.0.4.1", 80)["name"] == "new"
 
 
 def test_a_node_reports_new_routes_of_all_tables(lab: Lab, net: NetworkClient) -> None:
     """Routes of both families are noticed when they appear. Default routes and orch's own links are left out."""
     net.network_set(replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1"))
 
-    async def play() -> None:
+    async def scenario() -> None:
         changed = asyncio.Event()
         watcher = asyncio.create_task(watch_routes(changed.set))
         await asyncio.sleep(0)
@@ -49,5 +49,5 @@ def test_a_node_reports_new_routes_of_all_tables(lab: Lab, net: NetworkClient) -
         watcher.cancel()
 
     with inside(lab.node_path):
-        asyncio.run(play())
+        asyncio.run(scenario())
         assert host_routes() == ["10.8.0.0/16", "192.0.2.0/24", "fd12::/48"]

@@ -70,7 +70,7 @@ def no_reconciliation(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_removals_from_before_the_connection_are_not_replayed(lab: Lab, net: NetworkClient) -> None:
     """After a quick reboot a network is withdrawn and assigned again before the process is up. Its names resolve."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         agent = Agent(lab)
         agent.assign()
         agent.withdraw()
@@ -78,13 +78,13 @@ def test_removals_from_before_the_connection_are_not_replayed(lab: Lab, net: Net
         async with agent.running():
             await agent.expect_web(net)
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
 def test_an_update_that_overtakes_a_removal_is_repeated(lab: Lab, net: NetworkClient) -> None:
     """Names resolve when the sender is already awake while a network is withdrawn and assigned again."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         agent = Agent(lab)
         async with agent.running():
             await agent.link.call("status")
@@ -93,14 +93,14 @@ def test_an_update_that_overtakes_a_removal_is_repeated(lab: Lab, net: NetworkCl
             agent.assign()
             await agent.expect_web(net)
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
 def test_reconciliation_restores_lost_state(lab: Lab, net: NetworkClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """A service that is missing from the process's desired state comes back without a new assignment."""
     monkeypatch.setattr(limits, "RECONCILE_EVERY_S", 0.1)
 
-    async def play() -> None:
+    async def scenario() -> None:
         agent = Agent(lab)
         agent.assign()
         async with agent.running():
@@ -108,7 +108,7 @@ def test_reconciliation_restores_lost_state(lab: Lab, net: NetworkClient, monkey
                 await agent.expect_web(net)
                 net.services_set(FRONT.id, [])
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
 def publish(service: ServiceEndpoints, numbers: range) -> None:
@@ -122,7 +122,7 @@ def test_a_resend_in_several_packets_closes_only_unwanted_ports(
 ) -> None:
     """Desired ports stay open after every request, even though they do not fit into one packet."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         agent = Agent(lab, packet_bytes=800)
         publish(agent.web, range(8080, 8090))
         agent.assign()
@@ -140,13 +140,13 @@ def test_a_resend_in_several_packets_closes_only_unwanted_ports(
             await agent.sync.connected()
         assert (open_ports[0], min(open_ports), open_ports[-1]) == (10, 9, 9)
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
 def test_a_refused_service_does_not_block_the_others(lab: Lab, net: NetworkClient) -> None:
     """A service with a task in a subnet that the node does not know yet affects only its own name and port."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         agent = Agent(lab)
         early = ServiceEndpoints(service_id="early", name="early")
         early.networks.add(network_id=FRONT.id).endpoints.add(task_id="t", node_id="node", address="10.0.9.3")
@@ -155,7 +155,7 @@ def test_a_refused_service_does_not_block_the_others(lab: Lab, net: NetworkClien
         held = Holdings(networks={FRONT.id: agent.network}, services={"early": early, "web": agent.web})
         agent.sync.apply(held, Delta(complete=True))
         async with agent.running():
-            wanted = (await agent.link.call("status"))["wanted"]
-        assert (wanted["services"], wanted["ports"]) == (1, 1)
+            desired = (await agent.link.call("status"))["wanted"]
+        assert (desired["services"], desired["ports"]) == (1, 1)
 
-    asyncio.run(play())
+    asyncio.run(scenario())

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import BACK, FRONT, ask, inside, ping, service, task, tool, tracked, udp_socket, until
+from network.netlab import BACK, FRONT, call_echo, inside, ping, service, task, tool, tracked, udp_socket, until
 from orch_network.client import NetworkClient
-from orch_network.datapath.rules import ANSWER_MARK, MESH_ANSWER_MARK
+from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.protocol import Network, PublishedPort, Task, TaskAddress
-from orch_network.store import WantedStore
+from orch_network.store import DesiredStateStore
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -25,7 +25,7 @@ def test_tasks_of_a_network_reach_each_other_with_their_own_addresses(lab: Lab, 
     first = net.attach(task("a", "10.0.1.5"))
     net.attach(task("b", "10.0.1.6"))
     lab.serve(lab.task_path("b"), "b", 80)
-    assert ask(first, "10.0.1.6", 80) == {"name": "b", "client": "10.0.1.5"}
+    assert call_echo(first, "10.0.1.6", 80) == {"name": "b", "client": "10.0.1.5"}
     assert "mtu 1450" in tool(first, "ip", "link", "show", "eth0")
 
 
@@ -40,8 +40,8 @@ def test_networks_are_isolated(lab: Lab, net: NetworkClient) -> None:
     for task_id in "bc":
         lab.serve(lab.task_path(task_id), task_id, 80)
     for address in ("10.0.2.5", "10.0.1.9"):
-        with pytest.raises(OSError):  # noqa: PT011 -- unreachable, refused or lost: anything but an answer
-            ask(a, address, 80, timeout_s=0.5)
+        with pytest.raises(OSError):  # noqa: PT011 -- any failure will do
+            call_echo(a, address, 80, timeout_s=0.5)
 
 
 def test_routers_are_closed_to_tasks_of_other_networks(lab: Lab, net: NetworkClient) -> None:
@@ -53,8 +53,8 @@ def test_routers_are_closed_to_tasks_of_other_networks(lab: Lab, net: NetworkCli
     lab.serve(lab.task_path("b"), "b", 80)
     net.ports_set([PublishedPort("tcp", 8080, "net2", "id-b", 80, endpoints=("10.0.2.5",))])
     with pytest.raises(OSError):  # noqa: PT011
-        ask(a, "169.254.64.6", 8080, timeout_s=0.5)
-    assert ask(a, lab.NODE_ADDRESS, 8080)["name"] == "b"
+        call_echo(a, "169.254.64.6", 8080, timeout_s=0.5)
+    assert call_echo(a, lab.NODE_ADDRESS, 8080)["name"] == "b"
 
 
 def test_unused_address_fails_immediately(lab: Lab, net: NetworkClient) -> None:
@@ -62,7 +62,7 @@ def test_unused_address_fails_immediately(lab: Lab, net: NetworkClient) -> None:
     net.network_set(FRONT)
     a = net.attach(task("a", "10.0.1.5"))
     with pytest.raises(OSError) as caught:  # noqa: PT011
-        ask(a, "10.0.1.99", 80)
+        call_echo(a, "10.0.1.99", 80)
     assert caught.value.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
@@ -73,13 +73,13 @@ def test_task_cannot_spoof_its_source_address(lab: Lab, net: NetworkClient) -> N
     net.attach(task("b", "10.0.1.6"))
     lab.serve(lab.task_path("b"), "b", 90, kind="udp")
     tool(a, "ip", "addr", "add", "10.0.1.77/32", "dev", "eth0")
-    with udp_socket(a, timeout_s=0.4) as honest, udp_socket(a, timeout_s=0.4) as thief:
-        honest.sendto(b"?", ("10.0.1.6", 90))
-        assert honest.recv(2048)
-        thief.bind(("10.0.1.77", 0))
-        thief.sendto(b"?", ("10.0.1.6", 90))
+    with udp_socket(a, timeout_s=0.4) as genuine, udp_socket(a, timeout_s=0.4) as spoofed:
+        genuine.sendto(b"?", ("10.0.1.6", 90))
+        assert genuine.recv(2048)
+        spoofed.bind(("10.0.1.77", 0))
+        spoofed.sendto(b"?", ("10.0.1.6", 90))
         with pytest.raises(OSError):  # noqa: PT011
-            thief.recv(2048)
+            spoofed.recv(2048)
 
 
 def test_vip_balances_and_preserves_the_client_address(lab: Lab, net: NetworkClient) -> None:
@@ -91,7 +91,7 @@ def test_vip_balances_and_preserves_the_client_address(lab: Lab, net: NetworkCli
         net.attach(task(task_id, address))
         lab.serve(lab.task_path(task_id), task_id, 80)
     net.service_patch("net1", service("web", "10.0.1.2", *members))
-    answers = [ask(client, "10.0.1.2", 80) for _ in range(120)]
+    answers = [call_echo(client, "10.0.1.2", 80) for _ in range(120)]
     seen = Counter(answer["name"] for answer in answers)
     assert {answer["client"] for answer in answers} == {"10.0.1.5"}
     assert seen.keys() == {"web0", "web1", "web2"}
@@ -115,15 +115,15 @@ def test_host_packet_marks_do_not_interfere(lab: Lab, net: NetworkClient) -> Non
     lab.serve(lab.task_path("web"), "web", 80)
     lab.serve(lab.client_path, "outside", 80)
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=("10.0.1.10",)))
-    for mark in (ANSWER_MARK, MESH_ANSWER_MARK):
+    for mark in (REPLY_MARK, MESH_REPLY_MARK):
         rules = "add table ip marks; flush table ip marks; "
         for hook, kind in (("prerouting", "filter"), ("output", "route")):
             rules += f"add chain ip marks {hook} {{ type {kind} hook {hook} priority -150; }}; "
             rules += f"add rule ip marks {hook} meta mark set {mark}; "
         tool(lab.node_path, "nft", rules)
-        assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
-        assert ask(lab.node_path, "127.0.0.1", 8080)["name"] == "web"
-        assert ask(lab.task_path("web"), lab.CLIENT_ADDRESS, 80)["client"] == lab.NODE_ADDRESS
+        assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
+        assert call_echo(lab.node_path, "127.0.0.1", 8080)["name"] == "web"
+        assert call_echo(lab.task_path("web"), lab.CLIENT_ADDRESS, 80)["client"] == lab.NODE_ADDRESS
     assert "mark set" not in tool(lab.node_path, "nft", "list", "table", "ip", "orch")
 
 
@@ -133,7 +133,7 @@ def test_a_backend_reaches_itself_through_its_vip(lab: Lab, net: NetworkClient) 
     path = net.attach(task("web", "10.0.1.10"))
     lab.serve(path, "web", 80)
     net.service_patch("net1", service("web", "10.0.1.2", ("web", "10.0.1.10")))
-    assert ask(path, "10.0.1.2", 80) == {"name": "web", "client": "10.0.1.1"}
+    assert call_echo(path, "10.0.1.2", 80) == {"name": "web", "client": "10.0.1.1"}
 
 
 def test_a_removed_backend_gets_no_new_connection(lab: Lab, net: NetworkClient) -> None:
@@ -146,10 +146,10 @@ def test_a_removed_backend_gets_no_new_connection(lab: Lab, net: NetworkClient) 
         lab.serve(lab.task_path(task_id), task_id, 80)
     net.service_patch("net1", service("web", "10.0.1.2", *members))
     net.service_patch("net1", service("web", "10.0.1.2", members[1]))
-    assert {ask(client, "10.0.1.2", 80)["name"] for _ in range(40)} == {"web1"}
+    assert {call_echo(client, "10.0.1.2", 80)["name"] for _ in range(40)} == {"web1"}
     net.service_patch("net1", service("web", "10.0.1.2"))
     with pytest.raises(OSError) as caught:  # noqa: PT011
-        ask(client, "10.0.1.2", 80)
+        call_echo(client, "10.0.1.2", 80)
     assert caught.value.errno == errno.EHOSTUNREACH
 
 
@@ -234,11 +234,11 @@ def test_stale_flows_are_flushed_after_a_restart(lab: Lab, net: NetworkClient) -
     client = net.attach(task("client", "10.0.1.5"))
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
-    ask(client, "10.0.1.10", 80)
+    call_echo(client, "10.0.1.10", 80)
     lab.kill()
-    wanted = WantedStore(str(lab.root / "wanted"), lambda _line, _failure: None)
-    wanted.remove("task", "web")
-    wanted.close()
+    desired = DesiredStateStore(str(lab.root / "wanted"), lambda _line, _failure: None)
+    desired.remove("task", "web")
+    desired.close()
     assert "10.0.1.10" in tracked(lab.router_path("net1"))
     lab.start()
     until(lambda: "10.0.1.10" not in tracked(lab.router_path("net1")))
@@ -256,7 +256,7 @@ def test_a_published_port_keeps_the_clients_address(lab: Lab, net: NetworkClient
             PublishedPort("udp", 5353, "net1", "id-web", 53, endpoints=("10.0.1.10",)),
         ]
     )
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080) == {"name": "web", "client": lab.CLIENT_ADDRESS}
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080) == {"name": "web", "client": lab.CLIENT_ADDRESS}
     with udp_socket(lab.client_path) as flow:
         flow.connect((lab.NODE_ADDRESS, 5353))
         flow.send(b"?")
@@ -269,8 +269,8 @@ def test_a_published_port_answers_on_the_nodes_own_addresses(lab: Lab, net: Netw
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=("10.0.1.10",)))
-    assert ask(lab.node_path, "127.0.0.1", 8080)["name"] == "web"
-    assert ask(lab.node_path, lab.NODE_ADDRESS, 8080) == {"name": "web", "client": lab.NODE_ADDRESS}
+    assert call_echo(lab.node_path, "127.0.0.1", 8080)["name"] == "web"
+    assert call_echo(lab.node_path, lab.NODE_ADDRESS, 8080) == {"name": "web", "client": lab.NODE_ADDRESS}
 
 
 def test_a_task_reaches_a_published_port_of_its_own_node(lab: Lab, net: NetworkClient) -> None:
@@ -279,7 +279,7 @@ def test_a_task_reaches_a_published_port_of_its_own_node(lab: Lab, net: NetworkC
     path = net.attach(task("web", "10.0.1.10"))
     lab.serve(path, "web", 80)
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=("10.0.1.10",)))
-    assert ask(path, lab.NODE_ADDRESS, 8080)["name"] == "web"
+    assert call_echo(path, lab.NODE_ADDRESS, 8080)["name"] == "web"
 
 
 def test_port_with_host_ip_is_open_only_on_that_address(lab: Lab, net: NetworkClient) -> None:
@@ -288,9 +288,9 @@ def test_port_with_host_ip_is_open_only_on_that_address(lab: Lab, net: NetworkCl
     net.attach(task("web", "10.0.1.10"))
     lab.serve(lab.task_path("web"), "web", 80)
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, "127.0.0.1", ("10.0.1.10",)))
-    assert ask(lab.node_path, "127.0.0.1", 8080)["name"] == "web"
+    assert call_echo(lab.node_path, "127.0.0.1", 8080)["name"] == "web"
     with pytest.raises(ConnectionRefusedError):
-        ask(lab.client_path, lab.NODE_ADDRESS, 8080)
+        call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)
 
 
 def test_a_published_port_without_endpoints_refuses(lab: Lab, net: NetworkClient) -> None:
@@ -302,12 +302,12 @@ def test_a_published_port_without_endpoints_refuses(lab: Lab, net: NetworkClient
     net.ports_set([port])
     for path in (lab.client_path, lab.node_path):
         with pytest.raises(ConnectionRefusedError):
-            ask(path, lab.NODE_ADDRESS, 8080)
+            call_echo(path, lab.NODE_ADDRESS, 8080)
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=("10.0.1.10",)))
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
     net.port_remove("tcp", 8080)
     with pytest.raises(ConnectionRefusedError):
-        ask(lab.client_path, lab.NODE_ADDRESS, 8080)
+        call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)
 
 
 def test_external_client_inside_the_subnet_gets_replies(lab: Lab, net: NetworkClient) -> None:
@@ -316,7 +316,7 @@ def test_external_client_inside_the_subnet_gets_replies(lab: Lab, net: NetworkCl
     net.attach(Task("web", (TaskAddress("net1", "192.0.2.10"),), "net1"))
     lab.serve(lab.task_path("web"), "web", 80)
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 80, endpoints=("192.0.2.10",)))
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "web"
 
 
 def test_outbound_traffic_is_masqueraded(lab: Lab, net: NetworkClient) -> None:
@@ -327,7 +327,7 @@ def test_outbound_traffic_is_masqueraded(lab: Lab, net: NetworkClient) -> None:
     paths.append(net.attach(Task("b", (TaskAddress("net3", "10.0.1.5"),), "net3")))
     lab.serve(lab.client_path, "world", 80)
     for path in paths:
-        assert ask(path, lab.CLIENT_ADDRESS, 80) == {"name": "world", "client": lab.NODE_ADDRESS}
+        assert call_echo(path, lab.CLIENT_ADDRESS, 80) == {"name": "world", "client": lab.NODE_ADDRESS}
 
 
 def test_internal_network_blocks_outbound_traffic(lab: Lab, net: NetworkClient) -> None:
@@ -339,10 +339,10 @@ def test_internal_network_blocks_outbound_traffic(lab: Lab, net: NetworkClient) 
     lab.serve(lab.node_path, "node", 81)
     for address, port in ((lab.CLIENT_ADDRESS, 80), (lab.NODE_ADDRESS, 81)):
         with pytest.raises(OSError) as caught:  # noqa: PT011
-            ask(path, address, port)
+            call_echo(path, address, port)
         assert caught.value.errno == errno.EHOSTUNREACH
     net.port_patch(PublishedPort("tcp", 8080, "net1", "id-a", 80, endpoints=("10.0.1.5",)))
-    assert ask(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["client"] == lab.CLIENT_ADDRESS
 
 
 def test_tasks_cannot_reach_the_nodes_loopback(lab: Lab, net: NetworkClient) -> None:
@@ -360,7 +360,7 @@ def test_tasks_cannot_reach_the_nodes_loopback(lab: Lab, net: NetworkClient) -> 
         tool(path, "ip", "rule", "add", "pref", "0", "to", "127.0.0.1", "lookup", "55")
         tool(path, "ip", "rule", "add", "pref", "1", "lookup", "local")
         with pytest.raises(OSError):  # noqa: PT011
-            ask(path, "127.0.0.1", 9999, timeout_s=0.4)
+            call_echo(path, "127.0.0.1", 9999, timeout_s=0.4)
         with pytest.raises(TimeoutError):
             local.accept()
 
@@ -373,14 +373,14 @@ def test_a_task_in_two_networks_answers_in_each(lab: Lab, net: NetworkClient) ->
     """A task has one interface per network and replies through the one that received the connection."""
     net.network_set(FRONT)
     net.network_set(BACK)
-    made = net.attach(Task("both", (TaskAddress("net1", "10.0.1.5"), TaskAddress("net2", "10.0.2.5")), "net1"))
-    assert _links_inside(made) == ["lo", "eth0", "eth1"]
+    namespace = net.attach(Task("both", (TaskAddress("net1", "10.0.1.5"), TaskAddress("net2", "10.0.2.5")), "net1"))
+    assert _links_inside(namespace) == ["lo", "eth0", "eth1"]
     a, b = net.attach(task("a", "10.0.1.6")), net.attach(task("b", "10.0.2.6", BACK))
-    lab.serve(made, "both", 80)
+    lab.serve(namespace, "both", 80)
     lab.serve(b, "b", 80)
-    assert ask(a, "10.0.1.5", 80)["client"] == "10.0.1.6"
-    assert ask(b, "10.0.2.5", 80)["client"] == "10.0.2.6"
-    assert ask(made, "10.0.2.6", 80)["client"] == "10.0.2.5"
+    assert call_echo(a, "10.0.1.5", 80)["client"] == "10.0.1.6"
+    assert call_echo(b, "10.0.2.5", 80)["client"] == "10.0.2.6"
+    assert call_echo(namespace, "10.0.2.6", 80)["client"] == "10.0.2.5"
     net.ports_set(
         [
             PublishedPort("tcp", 8081, "net1", "id", 80, endpoints=("10.0.1.5",)),
@@ -388,15 +388,15 @@ def test_a_task_in_two_networks_answers_in_each(lab: Lab, net: NetworkClient) ->
         ]
     )
     for port in (8081, 8082):
-        assert ask(lab.client_path, lab.NODE_ADDRESS, port) == {"name": "both", "client": lab.CLIENT_ADDRESS}
+        assert call_echo(lab.client_path, lab.NODE_ADDRESS, port) == {"name": "both", "client": lab.CLIENT_ADDRESS}
 
 
 def test_a_task_without_networks_has_a_loopback_and_nothing_else(lab: Lab, net: NetworkClient) -> None:
     """A task without networks gets an isolated namespace."""
-    made = net.attach(Task("alone"))
-    assert _links_inside(made) == ["lo"]
-    lab.serve(made, "alone", 80)
-    assert ask(made, "127.0.0.1", 80)["name"] == "alone"
+    namespace = net.attach(Task("alone"))
+    assert _links_inside(namespace) == ["lo"]
+    lab.serve(namespace, "alone", 80)
+    assert call_echo(namespace, "127.0.0.1", 80)["name"] == "alone"
     with pytest.raises(OSError) as caught:  # noqa: PT011
-        ask(made, lab.CLIENT_ADDRESS, 80)
+        call_echo(namespace, lab.CLIENT_ADDRESS, 80)
     assert caught.value.errno == errno.ENETUNREACH

@@ -24,7 +24,7 @@ from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_kernel import KernelError
 from orch_model.support import logs
-from orch_network.limits import PROXY_WARD
+from orch_network.limits import PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc.certificates import CertificateRole, digests
@@ -294,7 +294,7 @@ class ClusterNode:
                 cgroup_parent=self._options.cgroup_parent,
                 wards={"network": network_command(root=self._places.network_root, node=self._options.hostname)},
                 launch_prefix=scope.launch_prefix() if scope else (),
-                wards_on_demand={PROXY_WARD: proxy_command(root=self._places.network_root)},
+                wards_on_demand={PROXY_PROCESS: proxy_command(root=self._places.network_root)},
             )
 
     async def _watch_keeper(self) -> None:

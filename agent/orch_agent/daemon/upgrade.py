@@ -14,8 +14,8 @@ from orch_agent.host.processes import NETWORK_MODULE, PROXY_MODULE, STOP_WAIT_S
 from orch_kernel import descriptors
 from orch_model.support import logs
 from orch_network.client import NetworkClient
-from orch_network.errors import NetworkFailure
-from orch_network.limits import PROXY_FOLDER
+from orch_network.errors import NetworkError
+from orch_network.limits import PROXY_DIRECTORY
 from orch_network.protocol import OP_VERSION
 from orch_network.version import PROXY_VERSION_FILE, installed_version
 
@@ -50,7 +50,7 @@ def network_process_ids(root: Path) -> dict[str, int]:
 
     It reads /proc because older versions do not report their pid.
     """
-    folders = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_FOLDER)}
+    folders = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_DIRECTORY)}
     own_root, found = (_PROC / "self/root").stat(), {}
     for process in _PROC.glob("[0-9]*"):
         with contextlib.suppress(OSError):
@@ -73,13 +73,13 @@ def _network_version(root: Path) -> object:
     try:
         with NetworkClient(str(root / "network.sock")) as client:
             return client.call(OP_VERSION)
-    except NetworkFailure:
+    except NetworkError:
         return None
 
 
 def _proxy_version(root: Path) -> object:
     try:
-        return json.loads((root / PROXY_FOLDER / PROXY_VERSION_FILE).read_bytes())
+        return json.loads((root / PROXY_DIRECTORY / PROXY_VERSION_FILE).read_bytes())
     except (OSError, ValueError):
         return None
 

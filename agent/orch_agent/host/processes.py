@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from orch_model.support import logs
-from orch_network.limits import PROXY_FOLDER
+from orch_network.limits import PROXY_DIRECTORY
 
 log = logs.get("processes")
 RESTART_FIRST_S = 0.05
@@ -102,4 +102,4 @@ def network_command(*, root: Path, node: str) -> list[str]:
 
 def proxy_command(*, root: Path) -> list[str]:
     """Returns the command line of the proxy, which the keeper runs when the network process needs it."""
-    return python_module(PROXY_MODULE, str(root / PROXY_FOLDER))
+    return python_module(PROXY_MODULE, str(root / PROXY_DIRECTORY))

@@ -19,7 +19,7 @@ from orch_kernel import KernelError, mounts
 from orch_kernel.process import CLONE_NEWNET, CLONE_NEWNS, setns, unshare
 from orch_network import limits
 from orch_network.client import NetworkClient
-from orch_network.errors import NetworkFailure
+from orch_network.errors import NetworkError
 from orch_network.protocol import Network, Task, TaskAddress
 
 _Result = TypeVar("_Result")
@@ -57,7 +57,7 @@ class RoutedBuildNetwork:
                     with NetworkClient(self._socket) as client:
                         client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY, vxlan_port=self._overlay_port))
                         self._path = client.attach(Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id))
-                except NetworkFailure as error:
+                except NetworkError as error:
                     raise BuildError(f"cannot create the build's network: {error}; run orch doctor") from error
             return self._path
 
@@ -83,7 +83,7 @@ class RoutedBuildNetwork:
         """Removes the network. If that fails or the build is killed, the agent's next full sync removes it."""
         if self._path:
             self._path = ""
-            with contextlib.suppress(NetworkFailure), NetworkClient(self._socket) as client:
+            with contextlib.suppress(NetworkError), NetworkClient(self._socket) as client:
                 client.detach(self._id)
                 client.network_remove(self._id)
 

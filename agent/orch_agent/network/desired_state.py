@@ -12,8 +12,8 @@ from orch_agent.task.process import short_id
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
 from orch_model.support import logs
 from orch_network import limits, protocol
+from orch_network.direct_settings import DirectSettings
 from orch_network.fields import is_name
-from orch_network.wire import Wire
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -89,13 +89,13 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
     )
 
 
-def _wire(network: objects.Network) -> Wire | None:
+def _wire(network: objects.Network) -> DirectSettings | None:
     """Returns how tasks attach directly to a host interface, or None for a routed network."""
     kind, options = network.spec.driver, network.spec.driver_options
     if kind not in DIRECT_DRIVERS:
         return None
     mode = options.get(f"{kind}_mode", "") or ("bridge" if kind == MACVLAN else "l2")
-    return Wire(kind, options.get("parent", ""), mode)
+    return DirectSettings(kind, options.get("parent", ""), mode)
 
 
 def _reached(endpoint: dispatcher.TaskEndpoint, here: Here, *, spans: bool) -> bool:

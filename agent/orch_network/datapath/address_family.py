@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, mac_of, parse_address, parse_subnet
-from orch_network.datapath.balancing import Balancing, Changes
+from orch_network.datapath.balancing import Changes, LoadBalancer
 from orch_network.datapath.rules import ROUTER_BACKENDS, ROUTER_PUBLISHED, Ruleset, router_ruleset
 from orch_network.datapath.tables import change_elements, install, repair_elements, repair_ruleset
 from orch_network.kernel import conntrack
@@ -50,7 +50,7 @@ class Uplink:
         return (int.from_bytes(pool, "big") + 4 * self.index + host).to_bytes(family.size_bytes, "big")
 
 
-class Side:
+class FamilyState:
     """The IPv4 or IPv6 part of a router.
 
     ``node_alias`` is the address by which remote tasks know this node. It is empty if the network is local to the node.
@@ -64,9 +64,9 @@ class Side:
         self.gateway = parse_address(family.pick(network.gateway, network.gateway6), "gateway", family)
         self.uplink_address = uplink.router_address(family)
         self.next_hop = uplink.node_address(family)
-        self.balancing = Balancing(family)
-        self.node_name = b""
-        self._what = f"update the load balancer of network {network.name}"
+        self.balancer = LoadBalancer(family)
+        self.node_alias = b""
+        self._description = f"update the load balancer of network {network.name}"
         self._internal = network.internal
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
@@ -92,14 +92,14 @@ class Side:
             self.gateway,
             self.uplink_address,
             internal=self._internal,
-            underlay=self.node_name,
+            underlay=self.node_alias,
             cloud_metadata=self._cloud_metadata,
             vxlan_port=self._vxlan_port,
         )
 
     def open(self, nftables: Nftables) -> None:
         """Connects to nftables in the router's namespace."""
-        self._nftables = nftables.of(self.family)
+        self._nftables = nftables.for_family(self.family)
 
     def install(self) -> None:
         """Creates the table of a new router."""
@@ -108,11 +108,11 @@ class Side:
     def learn(self) -> None:
         """Reads the slot assignments from the kernel, so that a restart does not move any flow."""
         for set_name in (ROUTER_BACKENDS, ROUTER_PUBLISHED):
-            self.balancing.learn(self._nftables.elements(limits.TABLE, set_name))
+            self.balancer.learn(self._nftables.elements(limits.TABLE, set_name))
 
     def change(self, changes: Changes) -> None:
         """Applies load balancer changes in one atomic batch."""
-        batch = self._nftables.batch(self._what)
+        batch = self._nftables.batch(self._description)
         for set_name, (before, after) in changes.items():
             change_elements(batch, set_name, before, after)
         try:
@@ -123,34 +123,34 @@ class Side:
 
     def repair_table(self) -> list[tuple[str, str]]:
         """Repairs rules and set elements. Returns the repairs as (kind, detail)."""
-        found = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
-        elements = repair_elements(self._nftables, self.balancing.wanted_elements())
-        return found + [("router-elements", text) for text in elements]
+        repairs = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
+        elements = repair_elements(self._nftables, self.balancer.desired_elements())
+        return repairs + [("router-elements", text) for text in elements]
 
     def tracked_addresses(self) -> set[bytes]:
         """Returns the addresses in this network that have conntrack entries."""
         tracked = conntrack.tracked_addresses(self._nftables.netlink, self.family)
         return {address for address in tracked if address in self}
 
-    def forget_stale_flows(self, gone: Collection[bytes], *, spare_unanswered: bool) -> conntrack.Forgotten:
+    def flush_stale_flows(self, removed: Collection[bytes], *, spare_unanswered: bool) -> conntrack.FlushResult:
         """Deletes the conntrack entries of removed backends and released addresses."""
-        stale = self.balancing.take_stale()
-        gone = {address for address in gone if len(address) == self.family.size_bytes}
-        if not stale and not gone:
-            return conntrack.Forgotten()
+        stale = self.balancer.take_stale()
+        removed = {address for address in removed if len(address) == self.family.size_bytes}
+        if not stale and not removed:
+            return conntrack.FlushResult()
         netlink = self._nftables.netlink
-        forgotten = conntrack.forget_flows(netlink, self.family, stale, gone, spare_unanswered=spare_unanswered)
-        if forgotten.spared:
-            self.balancing.keep_stale(stale)
-        return forgotten
+        flushed = conntrack.flush_flows(netlink, self.family, stale, removed, spare_unanswered=spare_unanswered)
+        if flushed.spared:
+            self.balancer.requeue_stale(stale)
+        return flushed
 
 
-def sides_of(network: Network, uplink: Uplink) -> tuple[Side, ...]:
+def create_family_states(network: Network, uplink: Uplink) -> tuple[FamilyState, ...]:
     """Creates the state for each address family of a network."""
-    wanted = ((IPV4, network.subnet), (IPV6, network.subnet6))
-    return tuple(Side(family, network, uplink) for family, subnet in wanted if subnet)
+    desired = ((IPV4, network.subnet), (IPV6, network.subnet6))
+    return tuple(FamilyState(family, network, uplink) for family, subnet in desired if subnet)
 
 
-def covering(sides: Iterable[Side], address: bytes) -> Side | None:
+def find_family_state(family_states: Iterable[FamilyState], address: bytes) -> FamilyState | None:
     """Returns the state whose subnets contain an address, or None."""
-    return next((side for side in sides if address in side), None)
+    return next((state for state in family_states if address in state), None)

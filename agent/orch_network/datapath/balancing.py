@@ -28,7 +28,7 @@ Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]
 
 
 @dataclass(slots=True)
-class Balanced:
+class BackendPool:
     """The backends of a VIP or published port. ``holder`` is the ID of the service that owns the VIP."""
 
     owners: Owners
@@ -36,15 +36,15 @@ class Balanced:
     holder: str = ""
 
 
-class Balancing:
+class LoadBalancer:
     """The services, ports and backends of one network in one address family."""
 
     def __init__(self, family: Family = IPV4) -> None:
         self._family = family
         self.services: dict[str, Service] = {}
         self.ports: dict[tuple[str, int], PublishedPort] = {}
-        self._vips: dict[bytes, Balanced] = {}
-        self._published: dict[tuple[str, int], tuple[int, Balanced]] = {}
+        self._vips: dict[bytes, BackendPool] = {}
+        self._published: dict[tuple[str, int], tuple[int, BackendPool]] = {}
         self._learned: dict[bytes, list[bytes | None]] = {}
         self._hairpin: Counter[bytes] = Counter()
         self._stale_backends: set[bytes] = set()
@@ -98,8 +98,8 @@ class Balancing:
         """Replaces a service, and records the original state of what it changes in ``vips`` and ``hairpins``."""
         old_vip, new_vip = (self._vip(service) if service is not None else b"" for service in (old, new))
         for vip in filter(None, (old_vip, new_vip)):
-            present = self._vips.get(vip)
-            vips.setdefault(vip, present.owners if present is not None else (None,) * limits.SLOTS)
+            current = self._vips.get(vip)
+            vips.setdefault(vip, current.owners if current is not None else (None,) * limits.SLOTS)
         if old_vip and old_vip != new_vip:
             self._drop_vip(old_vip)
         if new is not None:
@@ -113,10 +113,10 @@ class Balancing:
                 if not self._hairpin[address]:
                     del self._hairpin[address]
 
-    def holder_of(self, vip: str) -> str | None:
+    def vip_owner(self, vip: str) -> str | None:
         """Returns the ID of the service that owns a VIP, or None if the VIP is free or in the other family."""
-        balanced = self._vips.get(parse_address(vip, "vip"))
-        return balanced.holder if balanced is not None else None
+        pool = self._vips.get(parse_address(vip, "vip"))
+        return pool.holder if pool is not None else None
 
     def _vip(self, service: Service) -> bytes:
         """Returns the service's VIP in this family, or b"" if it has none."""
@@ -125,7 +125,7 @@ class Balancing:
 
     def _endpoints(self, service: Service) -> list[bytes]:
         pick = self._family.pick
-        texts = [text for each in service.endpoints if (text := pick(each.address, each.address6))]
+        texts = [text for endpoint in service.endpoints if (text := pick(endpoint.address, endpoint.address6))]
         if service.avoided:
             texts = [text for text in texts if text not in service.avoided] or texts
         return [parse_address(text, "endpoint") for text in texts]
@@ -143,16 +143,16 @@ class Balancing:
         owners = _next_owners(previous, members, self._learned.get(vip, ()))
         if previous is not None:
             self._stale_backends |= set(previous.members) - set(members)
-        self._vips[vip] = Balanced(owners, members, service.id)
+        self._vips[vip] = BackendPool(owners, members, service.id)
 
     def _drop_vip(self, vip: bytes) -> None:
-        balanced = self._vips.pop(vip, None)
-        if balanced is not None:
-            self._stale_backends |= set(balanced.members)
+        pool = self._vips.pop(vip, None)
+        if pool is not None:
+            self._stale_backends |= set(pool.members)
 
     def _backend_elements(self, vip: bytes) -> dict[bytes, bytes]:
-        balanced = self._vips.get(vip)
-        return _slot_elements(vip, balanced.owners) if balanced is not None else {}
+        pool = self._vips.get(vip)
+        return _slot_elements(vip, pool.owners) if pool is not None else {}
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> Changes:
         """Replaces the network's published ports, keyed by (protocol, published)."""
@@ -188,20 +188,20 @@ class Balancing:
         owners = _next_owners(previous[1] if previous is not None else None, members, learned)
         if previous is not None:
             self._stale_backends |= set(previous[1].members) - set(members)
-        self._published[key] = (port.target, Balanced(owners, members))
+        self._published[key] = (port.target, BackendPool(owners, members))
 
     def _port_elements(self, key: tuple[str, int]) -> dict[bytes, bytes]:
         if key not in self._published:
             return {}
-        target, balanced = self._published[key]
+        target, pool = self._published[key]
         suffix = port_word(target)
-        elements = _slot_elements(port_words(*key), balanced.owners)
+        elements = _slot_elements(port_words(*key), pool.owners)
         return {element: address + suffix for element, address in elements.items()}
 
     def _published_elements(self) -> dict[bytes, bytes]:
         return {element: data for key in self._published for element, data in self._port_elements(key).items()}
 
-    def wanted_elements(self) -> dict[str, dict[bytes, bytes]]:
+    def desired_elements(self) -> dict[str, dict[bytes, bytes]]:
         """Returns the desired elements of each set."""
         backends: dict[bytes, bytes] = {}
         for service in self.services.values():
@@ -218,18 +218,18 @@ class Balancing:
             return set()
         stale = {address for address in self._stale_backends if address not in self._hairpin}
         self._stale_backends = set()
-        return stale.difference(*(balanced.members for _, balanced in self._published.values()))
+        return stale.difference(*(pool.members for _, pool in self._published.values()))
 
-    def keep_stale(self, backends: set[bytes]) -> None:
+    def requeue_stale(self, backends: set[bytes]) -> None:
         """Queues backends for the next ``take_stale`` call."""
         self._stale_backends |= backends
 
-    def overfull(self) -> list[str]:
+    def oversubscribed_vips(self) -> list[str]:
         """Returns the VIPs that have more backends than slots."""
-        return [format_address(vip) for vip, each in self._vips.items() if len(each.members) > limits.SLOTS]
+        return [format_address(vip) for vip, pool in self._vips.items() if len(pool.members) > limits.SLOTS]
 
 
-def _next_owners(previous: Balanced | None, members: tuple[bytes, ...], learned: Sequence[bytes | None]) -> Owners:
+def _next_owners(previous: BackendPool | None, members: tuple[bytes, ...], learned: Sequence[bytes | None]) -> Owners:
     """Returns the new owner of each slot, with a fast path for the one-for-one swaps of a rolling update."""
     if previous is None:
         return slots.assign(learned, members)
@@ -237,7 +237,7 @@ def _next_owners(previous: Balanced | None, members: tuple[bytes, ...], learned:
         return previous.owners
     if len(previous.members) == len(members) <= limits.SLOTS:
         old, new = set(previous.members), set(members)
-        return slots.hand_over(previous.owners, sorted(old - new), sorted(new - old))
+        return slots.transfer(previous.owners, sorted(old - new), sorted(new - old))
     return slots.assign(previous.owners, members)
 
 

@@ -13,34 +13,34 @@ from dataclasses import dataclass
 
 from orch_kernel import KernelError
 from orch_network.addresses import family_of, mac_of
-from orch_network.datapath.address_family import Side, Uplink
+from orch_network.datapath.address_family import FamilyState, Uplink
 from orch_network.datapath.router import Router
-from orch_network.datapath.task_link import LinkPlace, TaskLink
+from orch_network.datapath.task_link import TaskLink, TaskLinkEnd
+from orch_network.direct_settings import DirectSettings
 from orch_network.errors import Conflict
 from orch_network.kernel import netns, sublinks
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.protocol import Network
-from orch_network.wire import Wire
 
 #: Marks the VLAN interfaces that orch created and may therefore remove.
 _ALIAS = "orch"
 
 
-class Wires:
+class ParentInterfaces:
     """The host interfaces that direct networks use. VLAN interfaces are created on demand and removed when unused."""
 
     def __init__(self) -> None:
         self._link = NetlinkSocket(NETLINK_ROUTE)
-        self._wanted: dict[str, str] = {}
+        self._parents: dict[str, str] = {}
 
-    def want(self, network_id: str, parent: str) -> None:
+    def acquire(self, network_id: str, parent: str) -> None:
         """Records that a network uses an interface."""
-        self._wanted[network_id] = parent
+        self._parents[network_id] = parent
 
     def release(self, network_id: str) -> None:
         """Releases a network's interface, and removes it if orch created it and no other network uses it."""
-        self._wanted.pop(network_id, None)
+        self._parents.pop(network_id, None)
         self.remove_stale()
 
     def remove_stale(self) -> list[tuple[str, str]]:
@@ -48,7 +48,7 @@ class Wires:
         stale = [
             link.name
             for link in rt.links_by_name(self._link).values()
-            if link.alias == _ALIAS and link.name not in self._wanted.values()
+            if link.alias == _ALIAS and link.name not in self._parents.values()
         ]
         self._link.execute([rt.delete_link(name) for name in stale])
         return [("stale-vlan", f"interface {name} belongs to no network") for name in stale]
@@ -56,115 +56,114 @@ class Wires:
     def parent(self, name: str) -> rt.Link:
         """Returns a host interface. A missing VLAN interface such as ``eth0.10`` is created first."""
         links = rt.links_by_name(self._link)
-        found = links.get(name)
-        if found is not None:
-            return found
+        existing = links.get(name)
+        if existing is not None:
+            return existing
         base, dot, number = name.rpartition(".")
-        below = links.get(base) if dot and number.isdecimal() and 0 < int(number) < 4095 else None
-        if below is None:
+        base_link = links.get(base) if dot and number.isdecimal() and 0 < int(number) < 4095 else None
+        if base_link is None:
             raise Conflict(f"this node has no interface {name}: create it, or choose another parent")
-        self._link.execute(sublinks.create_vlan(name, below.index, int(number), _ALIAS))
-        made = rt.links_by_name(self._link).get(name)
-        if made is None:
+        self._link.execute(sublinks.create_vlan(name, base_link.index, int(number), _ALIAS))
+        created = rt.links_by_name(self._link).get(name)
+        if created is None:
             raise KernelError(f"find interface {name}", errno.ENODEV)
-        return made
+        return created
 
-    def attach(self, wire: Wire, mac: bytes, mtu: int, there: LinkPlace) -> None:
+    def attach(self, settings: DirectSettings, mac: bytes, mtu: int, task_end: TaskLinkEnd) -> None:
         """Creates a task's link."""
-        parent = self.parent(wire.parent)
-        wanted = sublinks.Sublink(
-            kind=wire.kind,
-            mode=wire.mode,
+        parent = self.parent(settings.parent)
+        sublink = sublinks.Sublink(
+            kind=settings.kind,
+            mode=settings.mode,
             parent=parent.index,
-            name=there.name,
-            index=there.index,
+            name=task_end.name,
+            index=task_end.index,
             mac=mac,
             mtu=min(mtu, parent.mtu),
-            netns_fd=there.netns_fd,
+            netns_fd=task_end.netns_fd,
         )
-        self._link.execute([sublinks.create(wanted)])
+        self._link.execute([sublinks.create(sublink)])
 
 
 @dataclass(frozen=True, slots=True)
 class DirectNetworkContext:
     """State shared by all direct networks on a node. ``task_path`` returns the mount point of a task's namespace."""
 
-    wires: Wires
+    parents: ParentInterfaces
     namespaces: netns.Namespaces
     task_path: Callable[[str], str]
 
 
-class Segment(Router):
+class DirectNetwork(Router):
     """A macvlan or ipvlan network on this node."""
 
     def __init__(
-        self, network: Network, uplink: Uplink, path: str, link_name: str, around: DirectNetworkContext
+        self, network: Network, uplink: Uplink, path: str, link_name: str, context: DirectNetworkContext
     ) -> None:
         super().__init__(network, uplink, path, link_name)
-        wire = network.wire
-        assert wire is not None
-        self._wire = wire
-        self._around = around
-        around.wires.want(network.id, wire.parent)
+        assert network.wire is not None
+        self._settings = network.wire
+        self._context = context
+        context.parents.acquire(network.id, self._settings.parent)
 
-    def wire_gateway(self, side: Side) -> bytes | None:
+    def lan_gateway(self, state: FamilyState) -> bytes | None:
         """Returns the LAN's gateway, or b"" for an internal network."""
-        return b"" if self.network.internal else side.gateway
+        return b"" if self.network.internal else state.gateway
 
     @property
-    def links_ahead(self) -> bool:
+    def supports_prelinking(self) -> bool:
         """Always False, because an unused link would be visible on the LAN."""
         return False
 
-    def attach(self, task_id: str, addresses: tuple[bytes, ...], there: LinkPlace, spare: int = 0) -> None:
+    def attach(self, task_id: str, addresses: tuple[bytes, ...], task_end: TaskLinkEnd, spare: int = 0) -> None:
         """Creates a task's link on the parent interface."""
         assert not spare
-        self._around.wires.attach(self._wire, mac_of(addresses[0]), self.network.mtu, there)
-        self._hold(task_id, addresses)
+        self._context.parents.attach(self._settings, mac_of(addresses[0]), self.network.mtu, task_end)
+        self._register(task_id, addresses)
 
-    def _hold(self, task_id: str, addresses: tuple[bytes, ...]) -> None:
+    def _register(self, task_id: str, addresses: tuple[bytes, ...]) -> None:
         self.tasks[task_id] = TaskLink(task_id, addresses, 0)
         self.task_of_address.update(dict.fromkeys(addresses, task_id))
 
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
         """Registers a task after a restart. Reconciling the task's namespace detects a missing link."""
-        self._hold(task_id, addresses)
+        self._register(task_id, addresses)
         return True
 
     def has_link(self, task_id: str) -> bool:
         """Returns whether the task is attached. Its link has no end in the router that could be checked."""
         return task_id in self.tasks
 
-    def cut_off(self, task_id: str) -> None:
+    def delete_link(self, task_id: str) -> None:
         """Removes a task's link immediately, like ``detach``."""
         self.detach(task_id)
 
     def detach(self, task_id: str) -> None:
         """Removes a task's link immediately, because the namespace may linger after the address is reassigned."""
-        held = self.tasks.pop(task_id, None)
-        if held is None:
+        task_link = self.tasks.pop(task_id, None)
+        if task_link is None:
             return
-        for address in held.addresses:
+        for address in task_link.addresses:
             self.task_of_address.pop(address, None)
-        path = self._around.task_path(task_id)
-        if not self._around.namespaces.is_namespace(path):
+        path = self._context.task_path(task_id)
+        if not self._context.namespaces.is_namespace(path):
             return
         fd = netns.open_namespace(path)
         try:
-            with self._around.namespaces.inside(fd):
+            with self._context.namespaces.inside(fd):
                 link = NetlinkSocket(NETLINK_ROUTE)
         finally:
             os.close(fd)
         try:
-            first = held.addresses[0]
-            present = map(rt.read_address, link.dump(rt.list_addresses(family_of(first))))
-            holders = {index for index, address, _ in present if address == first}
+            first = task_link.addresses[0]
+            current = map(rt.read_address, link.dump(rt.list_addresses(family_of(first))))
+            holders = {index for index, address, _ in current if address == first}
             links = rt.links_by_name(link).values()
-            link.execute([rt.delete_link(each.name) for each in links if each.index in holders])
+            link.execute([rt.delete_link(interface.name) for interface in links if interface.index in holders])
         finally:
             link.close()
 
-    def leave_node(self) -> None:
+    def release_host_resources(self) -> None:
         """Removes the network from the host and releases its parent interface."""
-        super().leave_node()
-        self._around.wires.release(self.network.id)
+        super().release_host_resources()
+        self._context.parents.release(self.network.id)

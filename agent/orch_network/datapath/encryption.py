@@ -33,7 +33,7 @@ class Encryption:
         self.key = b""
         self._path = path
         self._namespaces = namespaces
-        self._why_not = "its kernel has no WireGuard"
+        self._unavailable_reason = "its kernel has no WireGuard"
         self._family = 0
         self._peers: frozenset[WireGuardPeer] | None = None
         self._local = b""
@@ -51,7 +51,7 @@ class Encryption:
             return self._open() if self._family else False
         except KernelError as failure:
             # Unencrypted networks must keep working.
-            self._family, self._why_not = 0, f"WireGuard failed: {failure}"
+            self._family, self._unavailable_reason = 0, f"WireGuard failed: {failure}"
             return False
 
     def _open(self) -> bool:
@@ -74,9 +74,9 @@ class Encryption:
 
     def _mount(self) -> None:
         netns.release(self._path)
-        netns.keep(self._fd, self._path)
+        netns.pin(self._fd, self._path)
 
-    def carrier(self, local: bytes, port: int, mtu: int) -> NetlinkSocket:
+    def vxlan_netlink(self, local: bytes, port: int, mtu: int) -> NetlinkSocket:
         """Returns the netlink socket for creating encrypted VXLAN devices.
 
         Args:
@@ -88,7 +88,7 @@ class Encryption:
             Conflict: Encryption is unavailable on this node.
         """
         if not self._family:
-            raise Conflict(f"this node does not support encrypted networks: {self._why_not}")
+            raise Conflict(f"this node does not support encrypted networks: {self._unavailable_reason}")
         if (local, port, mtu) != (self._local, self._port, self._mtu):
             self._local, self._port, self._mtu = local, port, mtu
             self.repair()
@@ -111,23 +111,23 @@ class Encryption:
         """Repairs the device and its address, peers and routes. Returns the repairs as (kind, detail)."""
         if not self._family:
             return []
-        found: list[tuple[str, str]] = []
+        repairs: list[tuple[str, str]] = []
         if not self._namespaces.is_namespace(self._path):
             self._mount()
-            found.append(("encryption-mount", f"{self._path} was not mounted"))
+            repairs.append(("encryption-mount", f"{self._path} was not mounted"))
         link = rt.links_by_name(self._link).get(_DEVICE)
         if link is None:
-            link = self._make_device()
-            found.append(("encryption-link", "the WireGuard device was missing"))
+            link = self._create_device()
+            repairs.append(("encryption-link", "the WireGuard device was missing"))
         device = wireguard.read_device(self._generic, self._family, _DEVICE)
         self.key = device.key
         if not self._port:
-            return found  # no encrypted network exists yet, so the port stays closed
+            return repairs  # no encrypted network exists yet, so the port stays closed
         differing = [*self._repair_settings(link, device), *self._repair_address(link.index)]
-        found += [("encryption-device", f"{_DEVICE} had {what}") for what in differing]
+        repairs += [("encryption-device", f"{_DEVICE} had {description}") for description in differing]
         if self._peers is not None:
-            found += self._repair_peers(device.peers, self._peers, link.index)
-        return found
+            repairs += self._repair_peers(device.peers, self._peers, link.index)
+        return repairs
 
     def _repair_settings(self, link: rt.Link, device: wireguard.Device) -> Iterator[str]:
         if device.port != self._port:
@@ -141,7 +141,7 @@ class Encryption:
             self._link.execute([rt.set_link_up(link.index, _DEVICE)])
             yield "been taken down"
 
-    def _make_device(self) -> rt.Link:
+    def _create_device(self) -> rt.Link:
         self._home.execute([wireguard.create(_DEVICE, self._fd)])
         self._generic.execute([wireguard.set_private_key(self._family, _DEVICE, os.urandom(wireguard.KEY_BYTES))])
         link = rt.links_by_name(self._link).get(_DEVICE)
@@ -151,25 +151,27 @@ class Encryption:
 
     def _repair_address(self, index: int) -> Iterator[str]:
         """Sets the device's address and removes old ones, which may belong to another node by now."""
-        wanted = (index, self._local, family_of(self._local).bits)
+        desired = (index, self._local, family_of(self._local).bits)
         read = (rt.read_address(body) for family in (IPV4, IPV6) for body in self._link.dump(rt.list_addresses(family)))
-        present = {each for each in read if each[0] == index}
-        if present != {wanted}:
+        current = {entry for entry in read if entry[0] == index}
+        if current != {desired}:
             # Add first: deleting the last address would also delete the routes.
-            self._link.execute([rt.add_address(*wanted), *(rt.delete_address(*each) for each in present - {wanted})])
-            yield f"{len(present - {wanted})} wrong addresses" if wanted in present else "lost the node's address"
+            self._link.execute(
+                [rt.add_address(*desired), *(rt.delete_address(*entry) for entry in current - {desired})]
+            )
+            yield f"{len(current - {desired})} wrong addresses" if desired in current else "lost the node's address"
 
     def _repair_peers(
-        self, present: Collection[WireGuardPeer], wanted: Collection[WireGuardPeer], index: int
+        self, current: Collection[WireGuardPeer], desired: Collection[WireGuardPeer], index: int
     ) -> list[tuple[str, str]]:
-        missing = [peer for peer in wanted if peer not in present]
-        stale = [peer for peer in present if peer not in wanted]
+        missing = [peer for peer in desired if peer not in current]
+        stale = [peer for peer in current if peer not in desired]
         self._generic.execute(wireguard.change_peers(self._family, _DEVICE, self._port, missing, stale))
-        routes = {rt.Route(peer.address, family_of(peer.address).bits, index) for peer in wanted}
+        routes = {rt.Route(peer.address, family_of(peer.address).bits, index) for peer in desired}
         read = {rt.read_route(body) for family in (IPV4, IPV6) for body in self._link.dump(rt.list_routes(family))}
-        there = {route for route in read if route is not None}
-        self._link.execute([rt.delete_route(route) for route in there - routes])
-        self._link.execute([rt.replace_route(route) for route in routes - there])
+        actual_routes = {route for route in read if route is not None}
+        self._link.execute([rt.delete_route(route) for route in actual_routes - routes])
+        self._link.execute([rt.replace_route(route) for route in routes - actual_routes])
         return [("encryption-peer", f"node {format_address(peer.address)} was missing") for peer in missing] + [
             ("stale-encryption-peer", f"node {format_address(peer.address)} is no longer a peer") for peer in stale
         ]

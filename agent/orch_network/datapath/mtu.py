@@ -10,14 +10,18 @@ from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 
 
-def repair_mtus(link: NetlinkSocket, wanted: Mapping[str, int]) -> list[str]:
+def repair_mtus(link: NetlinkSocket, desired: Mapping[str, int]) -> list[str]:
     """Sets the MTU in bytes of each named link. Returns a description of every link that was changed."""
-    wrong = [each for each in rt.links_by_name(link).values() if wanted.get(each.name, each.mtu) != each.mtu]
-    link.execute([rt.set_link_mtu(each.index, each.name, wanted[each.name]) for each in wrong])
-    return [f"{each.name} had an MTU of {each.mtu}, not {wanted[each.name]}" for each in wrong]
+    wrong = [
+        interface
+        for interface in rt.links_by_name(link).values()
+        if desired.get(interface.name, interface.mtu) != interface.mtu
+    ]
+    link.execute([rt.set_link_mtu(interface.index, interface.name, desired[interface.name]) for interface in wrong])
+    return [f"{interface.name} had an MTU of {interface.mtu}, not {desired[interface.name]}" for interface in wrong]
 
 
-def repair_mtus_at(namespaces: netns.Namespaces, path: str, wanted: Mapping[str, int]) -> list[str]:
+def repair_mtus_at(namespaces: netns.Namespaces, path: str, desired: Mapping[str, int]) -> list[str]:
     """Runs ``repair_mtus`` in the namespace mounted at ``path``, if there is one."""
     if not namespaces.is_namespace(path):
         return []
@@ -28,6 +32,6 @@ def repair_mtus_at(namespaces: netns.Namespaces, path: str, wanted: Mapping[str,
     finally:
         os.close(fd)
     try:
-        return repair_mtus(link, wanted)
+        return repair_mtus(link, desired)
     finally:
         link.close()

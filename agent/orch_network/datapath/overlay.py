@@ -14,7 +14,7 @@ from collections.abc import Collection, Container, Sequence
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, family_of, format_address, mac_of, parse_address
-from orch_network.datapath.remotes import Difference, Remotes
+from orch_network.datapath.remotes import Remotes, RouteDelta
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket, Request
@@ -25,7 +25,7 @@ from orch_network.protocol import Network
 MESH_TABLE = 101
 
 
-def node_name(node: bytes, family: Family) -> bytes:
+def node_alias(node: bytes, family: Family) -> bytes:
     """Returns a node's address inside a network: its underlay address, or one derived from it.
 
     An IPv6 address is hashed into the reserved range 240.0.0.0/4. Two aliases collide in about one in 50,000 clusters
@@ -34,7 +34,7 @@ def node_name(node: bytes, family: Family) -> bytes:
     if len(node) == family.size_bytes:
         return node
     if family is IPV6:
-        return limits.NODE_NAMES6 + node
+        return limits.NODE_ALIAS_PREFIX6 + node
     number = int.from_bytes(blake2b(node, digest_size=4).digest(), "big")
     return (0xF0000000 + number % 0x0F000000).to_bytes(4, "big")
 
@@ -46,96 +46,100 @@ class Overlay:
         self._families = families
         self.remotes = Remotes()
         self.index = 0
-        self._left_routes: dict[bytes, bytes] = {}
-        self._left_nodes: set[bytes] = set()
-        self.move(network)
+        self._retired_routes: dict[bytes, bytes] = {}
+        self._retired_nodes: set[bytes] = set()
+        self.configure(network)
 
-    def move(self, network: Network) -> None:
+    def configure(self, network: Network) -> None:
         """Sets ``desired`` to the network's VXLAN settings, or to None if the network is local to the node."""
-        self.wanted: vxlan.Vxlan | None = None
+        self.desired: vxlan.Vxlan | None = None
         if network.vni:
-            self.wanted = vxlan.Vxlan(network.vni, parse_address(network.underlay, "underlay"), network.vxlan_port)
+            self.desired = vxlan.Vxlan(network.vni, parse_address(network.underlay, "underlay"), network.vxlan_port)
 
     def _route(self, address: bytes, node: bytes) -> rt.Route:
         family = family_of(address)
-        return rt.Route(address, family.bits, self.index, node_name(node, family))
+        return rt.Route(address, family.bits, self.index, node_alias(node, family))
 
-    def _answer_routes(self, node: bytes) -> list[rt.Route]:
+    def _reply_routes(self, node: bytes) -> list[rt.Route]:
         return [
-            rt.Route(node_name(node, family), family.bits, self.index, table=MESH_TABLE) for family in self._families
+            rt.Route(node_alias(node, family), family.bits, self.index, table=MESH_TABLE) for family in self._families
         ]
 
     def _neighbours(self, node: bytes) -> list[rt.Neighbour]:
-        return [rt.Neighbour(self.index, node_name(node, family), mac_of(node)) for family in self._families]
+        return [rt.Neighbour(self.index, node_alias(node, family), mac_of(node)) for family in self._families]
 
     def _forwarding(self, node: bytes) -> vxlan.Forwarding:
         return vxlan.Forwarding(self.index, mac_of(node), node)
 
     # ---- changes ---------------------------------------------------------------------------------------------------
-    def open_ways(self, difference: Difference, local: Container[bytes]) -> list[Request]:
+    def add_routes(self, delta: RouteDelta, local: Container[bytes]) -> list[Request]:
         """Returns the requests that make new remote tasks reachable. Addresses in ``local`` keep their route."""
         if not self.index:
             return []
         requests: list[Request] = []
-        for node in difference.nodes_new:
-            requests += [rt.replace_neighbour(each) for each in self._neighbours(node)]
+        for node in delta.nodes_added:
+            requests += [rt.replace_neighbour(neighbour) for neighbour in self._neighbours(node)]
             requests.append(vxlan.replace_forwarding(self._forwarding(node)))
-            requests += [rt.replace_route(each) for each in self._answer_routes(node)]
-        routes = difference.routes_set.items()
+            requests += [rt.replace_route(route) for route in self._reply_routes(node)]
+        routes = delta.routes_set.items()
         return requests + [rt.replace_route(self._route(*route)) for route in routes if route[0] not in local]
 
-    def leave_ways(self, difference: Difference) -> None:
+    def retire_routes(self, delta: RouteDelta) -> None:
         """Marks the routes to removed tasks for later deletion. Load balancers may still use them briefly."""
-        self._left_routes.update(difference.routes_gone)
-        self._left_nodes |= difference.nodes_gone
+        self._retired_routes.update(delta.routes_removed)
+        self._retired_nodes |= delta.nodes_removed
 
     @property
-    def left(self) -> Collection[bytes]:
+    def retired(self) -> Collection[bytes]:
         """The addresses of removed remote tasks whose routes have not been deleted yet."""
-        return self._left_routes.keys()
+        return self._retired_routes.keys()
 
-    def close_left_ways(self) -> list[Request]:
+    def delete_retired_routes(self) -> list[Request]:
         """Returns the requests that delete the entries of removed tasks and unused nodes."""
-        routes = [route for route in self._left_routes.items() if route[0] not in self.remotes.routes]
-        nodes = self._left_nodes - set(self.remotes.nodes)
-        self._left_routes, self._left_nodes = {}, set()
+        routes = [route for route in self._retired_routes.items() if route[0] not in self.remotes.routes]
+        nodes = self._retired_nodes - set(self.remotes.nodes)
+        self._retired_routes, self._retired_nodes = {}, set()
         if not self.index:
             return []
         requests = [rt.delete_route(self._route(*route)) for route in routes]
         for node in nodes:
-            requests += [rt.delete_route(each) for each in self._answer_routes(node)]
+            requests += [rt.delete_route(route) for route in self._reply_routes(node)]
             requests.append(vxlan.delete_forwarding(self._forwarding(node)))
-            requests += [rt.delete_neighbour(each) for each in self._neighbours(node)]
+            requests += [rt.delete_neighbour(neighbour) for neighbour in self._neighbours(node)]
         return requests
 
-    def reopen_way(self, address: bytes) -> list[Request]:
+    def restore_route(self, address: bytes) -> list[Request]:
         """Returns the route request for a formerly local address that has already moved to another node."""
         node = self.remotes.routes.get(address)
         return [rt.replace_route(self._route(address, node))] if node is not None and self.index else []
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
-    def wanted_routes(self, local: Container[bytes]) -> list[rt.Route]:
+    def desired_routes(self, local: Container[bytes]) -> list[rt.Route]:
         """Returns the routes that the device should have."""
         if not self.index:
             return []
-        routes = [route for node in self.remotes.nodes for route in self._answer_routes(node)]
+        routes = [route for node in self.remotes.nodes for route in self._reply_routes(node)]
         return routes + [self._route(*route) for route in self.remotes.routes.items() if route[0] not in local]
 
-    def wanted_neighbours(self) -> set[rt.Neighbour]:
+    def desired_neighbours(self) -> set[rt.Neighbour]:
         """Returns the neighbour entries that the device should have."""
-        return {each for node in self.remotes.nodes for each in self._neighbours(node)} if self.index else set()
+        return (
+            {neighbour for node in self.remotes.nodes for neighbour in self._neighbours(node)} if self.index else set()
+        )
 
     def repair_forwarding(self, link: NetlinkSocket) -> list[tuple[str, str]]:
         """Repairs the device's forwarding entries. Returns the repairs as (kind, detail)."""
         if not self.index:
             return []
         read = (vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding()))
-        present = {entry for entry in read if entry is not None and entry.link == self.index}
-        wanted = {self._forwarding(node) for node in self.remotes.nodes}
-        link.execute([vxlan.delete_forwarding(entry) for entry in present - wanted])
-        link.execute([vxlan.replace_forwarding(entry) for entry in wanted - present])
-        missing = [("overlay-forwarding", f"no FDB entry for {format_address(each.node)}") for each in wanted - present]
+        current = {entry for entry in read if entry is not None and entry.link == self.index}
+        desired = {self._forwarding(node) for node in self.remotes.nodes}
+        link.execute([vxlan.delete_forwarding(entry) for entry in current - desired])
+        link.execute([vxlan.replace_forwarding(entry) for entry in desired - current])
+        missing = [
+            ("overlay-forwarding", f"no FDB entry for {format_address(entry.node)}") for entry in desired - current
+        ]
         return missing + [
-            ("stale-forwarding", f"the FDB entry for {format_address(each.node)} was stale")
-            for each in present - wanted
+            ("stale-forwarding", f"the FDB entry for {format_address(entry.node)} was stale")
+            for entry in current - desired
         ]

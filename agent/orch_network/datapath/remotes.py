@@ -15,13 +15,13 @@ from orch_network.protocol import Service
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class RouteDelta:
     """The routes (task address to node address) and nodes that an update adds or removes."""
 
     routes_set: dict[bytes, bytes]
-    routes_gone: dict[bytes, bytes]
-    nodes_new: frozenset[bytes]
-    nodes_gone: frozenset[bytes]
+    routes_removed: dict[bytes, bytes]
+    nodes_added: frozenset[bytes]
+    nodes_removed: frozenset[bytes]
 
 
 class Remotes:
@@ -29,7 +29,7 @@ class Remotes:
 
     def __init__(self) -> None:
         self.routes: dict[bytes, bytes] = {}
-        self._told: dict[str, tuple[dict[bytes, bytes], frozenset[bytes]]] = {}
+        self._by_service: dict[str, tuple[dict[bytes, bytes], frozenset[bytes]]] = {}
         self._claims: dict[bytes, dict[str, bytes]] = {}
         self._node_users: Counter[bytes] = Counter()
 
@@ -38,19 +38,19 @@ class Remotes:
         """The nodes that must be reachable: those that run remote tasks or forward routing mesh clients."""
         return self._node_users.keys()
 
-    def change(self, changed: Mapping[str, Service | None]) -> Difference:
+    def change(self, changed: Mapping[str, Service | None]) -> RouteDelta:
         """Applies service updates, keyed by ID. None removes a service."""
         nodes_before = set(self._node_users)
         touched: set[bytes] = set()
         for service_id, service in changed.items():
             routes = {
-                parse_address(each.address, "remote"): parse_address(each.node, "node")
-                for each in (service.remotes if service is not None else ())
+                parse_address(remote.address, "remote"): parse_address(remote.node, "node")
+                for remote in (service.remotes if service is not None else ())
             }
-            peers = frozenset(parse_address(each, "peer") for each in (service.peers if service is not None else ()))
-            old_routes, old_peers = self._told.pop(service_id, ({}, frozenset()))
+            peers = frozenset(parse_address(peer, "peer") for peer in (service.peers if service is not None else ()))
+            old_routes, old_peers = self._by_service.pop(service_id, ({}, frozenset()))
             if routes or peers:
-                self._told[service_id] = (routes, peers)
+                self._by_service[service_id] = (routes, peers)
             touched |= self._claim(service_id, old_routes, routes)
             self._node_users.update(peers)
             self._node_users.subtract(old_peers)
@@ -63,11 +63,11 @@ class Remotes:
             del self.routes[address]
         self.routes.update(after)
         nodes_after = self._node_users.keys()
-        return Difference(
+        return RouteDelta(
             routes_set={address: node for address, node in after.items() if before.get(address) != node},
-            routes_gone={address: node for address, node in before.items() if address not in after},
-            nodes_new=frozenset(nodes_after - nodes_before),
-            nodes_gone=frozenset(nodes_before - nodes_after),
+            routes_removed={address: node for address, node in before.items() if address not in after},
+            nodes_added=frozenset(nodes_after - nodes_before),
+            nodes_removed=frozenset(nodes_before - nodes_after),
         )
 
     def _claim(self, service_id: str, old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> set[bytes]:

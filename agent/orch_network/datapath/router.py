@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping
 from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet
-from orch_network.datapath.address_family import Side, Uplink, covering, sides_of
+from orch_network.datapath.address_family import FamilyState, Uplink, create_family_states, find_family_state
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.mtu import repair_mtus
-from orch_network.datapath.overlay import Overlay, node_name
+from orch_network.datapath.overlay import Overlay, node_alias
 from orch_network.datapath.routing import Routing
-from orch_network.datapath.task_link import LinkPlace, TaskLink, link_mac, link_name
+from orch_network.datapath.task_link import TaskLink, TaskLinkEnd, link_mac, link_name
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
@@ -26,7 +26,7 @@ from orch_network.protocol import Network, PublishedPort, Service
 
 _FIRST_TASK_INDEX = 1000
 #: How long the kernel may take to remove the links of a released namespace.
-_FADING_S = 10.0
+_LINK_REMOVAL_TIMEOUT_S = 10.0
 
 
 class Router:
@@ -37,74 +37,74 @@ class Router:
         self.uplink = uplink
         self.path = path
         self.link_name = link_name
-        self.sides = sides_of(network, uplink)
+        self.family_states = create_family_states(network, uplink)
         self.tasks: dict[str, TaskLink] = {}
         self.task_of_address: dict[bytes, str] = {}
         self.overlay = Overlay(network, self.families)
-        self._name_node()
-        self._fading: dict[int, float] = {}
+        self._update_node_alias()
+        self._removal_deadlines: dict[int, float] = {}
         #: Links to pooled namespaces that have no task yet.
         self._spares: set[int] = set()
         self._up: set[int] = set()
         #: Link indexes found after a restart, by task ID.
-        self._found: dict[str, int] = {}
+        self._existing_links: dict[str, int] = {}
         self._next_index = _FIRST_TASK_INDEX
         #: Addresses of removed tasks that may still have conntrack entries.
-        self._gone: set[bytes] = set()
+        self._released_addresses: set[bytes] = set()
         self._link: NetlinkSocket
         self._nftables: Nftables
         self._routing: Routing
         self.fd = -1
 
     # ---- namespace -------------------------------------------------------------------------------------------------
-    def side(self, address: bytes) -> Side | None:
+    def state_for(self, address: bytes) -> FamilyState | None:
         """Returns the family state that contains an address, or None if the address is outside the network."""
-        return covering(self.sides, address)
+        return find_family_state(self.family_states, address)
 
     @property
     def families(self) -> list[Family]:
         """The address families of the network."""
-        return [side.family for side in self.sides]
+        return [state.family for state in self.family_states]
 
     @property
     def has_ipv6(self) -> bool:
         """Whether the network has IPv6."""
-        return self.sides[-1].family is IPV6
+        return self.family_states[-1].family is IPV6
 
-    def _name_node(self) -> None:
-        wanted = self.overlay.wanted
-        for side in self.sides:
-            side.node_name = node_name(wanted.local, side.family) if wanted is not None else b""
+    def _update_node_alias(self) -> None:
+        desired = self.overlay.desired
+        for state in self.family_states:
+            state.node_alias = node_alias(desired.local, state.family) if desired is not None else b""
 
     def open(self, namespaces: netns.Namespaces) -> bool:
         """Opens the namespace, creating it if necessary. Returns whether it was created."""
-        made = not namespaces.is_namespace(self.path)
-        if made:
-            self._make(namespaces)
+        created = not namespaces.is_namespace(self.path)
+        if created:
+            self._create(namespaces)
         else:
             self.fd = netns.open_namespace(self.path)
             with namespaces.inside(self.fd):
                 self._open_sockets()
             self._learn()
-        return made
+        return created
 
-    def _make(self, namespaces: netns.Namespaces) -> None:
+    def _create(self, namespaces: netns.Namespaces) -> None:
         with namespaces.inside_new() as fd:
             self._write_sysctls()
             self._open_sockets()
         self.fd = fd
-        for side in self.sides:
-            side.install()
-        netns.keep(fd, self.path)
+        for state in self.family_states:
+            state.install()
+        netns.pin(fd, self.path)
 
     def _open_sockets(self) -> None:
         self._link = NetlinkSocket(NETLINK_ROUTE)
         self._nftables = Nftables()
-        self._routing = Routing(self._link, self.sides, self.uplink, self.overlay, self.tasks)
-        for side in self.sides:
-            side.open(self._nftables)
+        self._routing = Routing(self._link, self.family_states, self.uplink, self.overlay, self.tasks)
+        for state in self.family_states:
+            state.open(self._nftables)
 
-    def _wanted_sysctls(self) -> dict[str, str]:
+    def _desired_sysctls(self) -> dict[str, str]:
         ipv6 = {"ipv6/conf/default/disable_ipv6": "1", "ipv6/conf/all/disable_ipv6": "1"}
         if self.has_ipv6:
             ipv6 = {
@@ -129,9 +129,9 @@ class Router:
 
     def _write_sysctls(self) -> list[str]:
         changed = []
-        for name, value in self._wanted_sysctls().items():
-            present = netns.read_sysctl(name)
-            if present not in (value, ""):
+        for name, value in self._desired_sysctls().items():
+            current = netns.read_sysctl(name)
+            if current not in (value, ""):
                 netns.write_sysctl(name, value)
                 changed.append(name)
         return changed + raise_timeouts()
@@ -139,18 +139,20 @@ class Router:
     def _learn(self) -> None:
         """Reads slot assignments and link indexes from the kernel, so that a restart does not move any flow."""
         links = rt.links_by_name(self._link).values()
-        self._found = {link.alias: link.index for link in links if link.name.startswith(limits.TASK_LINK_PREFIX)}
+        self._existing_links = {
+            link.alias: link.index for link in links if link.name.startswith(limits.TASK_LINK_PREFIX)
+        }
         self._next_index = max(_FIRST_TASK_INDEX, *(link.index + 1 for link in links))
-        for side in self.sides:
-            side.learn()
-            self._gone |= side.tracked_addresses()
+        for state in self.family_states:
+            state.learn()
+            self._released_addresses |= state.tracked_addresses()
 
     def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
         """Restores services and ports after a restart, keeping the kernel's slots. Call ``repair`` afterwards."""
         services = list(services)
         self.overlay.remotes.change({service.id: service for service in services})
-        for side in self.sides:
-            side.balancing.restore(services, ports)
+        for state in self.family_states:
+            state.balancer.restore(services, ports)
 
     def block_subnets(self, subnets: frozenset[Subnet]) -> None:
         """Replaces the subnets that are never forwarded to the node."""
@@ -164,14 +166,14 @@ class Router:
 
     # ---- tasks -----------------------------------------------------------------------------------------------------
     @property
-    def links_ahead(self) -> bool:
+    def supports_prelinking(self) -> bool:
         """Whether a namespace can be linked before it is assigned to a task."""
         return True
 
-    def link_spare(self, there: LinkPlace) -> int:
+    def link_spare(self, task_end: TaskLinkEnd) -> int:
         """Links a pooled namespace and returns the link's index."""
         index = self._take_index()
-        self._link.execute([self._create_link(index, there)])
+        self._link.execute([self._create_link(index, task_end)])
         self._spares.add(index)
         return index
 
@@ -179,9 +181,9 @@ class Router:
         """Makes a task's link carry packets immediately. The other end must be up."""
         self._link.execute([rt.activate_link(index, link_name(index))])
 
-    def _create_link(self, index: int, there: LinkPlace) -> Request:
+    def _create_link(self, index: int, task_end: TaskLinkEnd) -> Request:
         near = rt.LinkEnd(link_name(index), limits.GATEWAY_MAC, index)
-        far = rt.LinkEnd(there.name, link_mac(index), there.index, there.netns_fd)
+        far = rt.LinkEnd(task_end.name, link_mac(index), task_end.index, task_end.netns_fd)
         return rt.create_veth(near, far, self.network.mtu)
 
     def _take_index(self) -> int:
@@ -189,15 +191,15 @@ class Router:
         self._next_index += 1
         return self._next_index - 1
 
-    def attach(self, task_id: str, addresses: tuple[bytes, ...], there: LinkPlace, spare: int = 0) -> None:
+    def attach(self, task_id: str, addresses: tuple[bytes, ...], task_end: TaskLinkEnd, spare: int = 0) -> None:
         """Adds a task's link, routes and neighbours in one batch. ``spare`` is an existing link to use, if any."""
         link = TaskLink(task_id, addresses, spare or self._take_index())
         entries = [rt.set_link_alias(link.index, link.name, task_id)]
         entries += [rt.replace_route(route) for route in link.routes]
         entries += [rt.replace_neighbour(neighbour) for neighbour in link.neighbours]
         if not spare:
-            entries.insert(0, self._create_link(link.index, there))
-        self._routing.distrust()
+            entries.insert(0, self._create_link(link.index, task_end))
+        self._routing.invalidate()
         self._spares.discard(spare)
         try:
             self._link.execute(entries)
@@ -210,7 +212,7 @@ class Router:
 
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
         """Adopts a task's link after a restart. Returns False if the link does not exist."""
-        index = self._found.get(task_id)
+        index = self._existing_links.get(task_id)
         if index is None:
             return False
         self.tasks[task_id] = TaskLink(task_id, addresses, index)
@@ -222,61 +224,61 @@ class Router:
         link = self.tasks.pop(task_id, None)
         if link is None:
             return
-        self._routing.distrust()
+        self._routing.invalidate()
         for address in link.addresses:
             self.task_of_address.pop(address, None)
-        self._gone.update(link.addresses)
+        self._released_addresses.update(link.addresses)
         self._up.discard(link.index)
-        self.let_fade(link.index)
+        self.expect_link_removal(link.index)
         self._link.execute(
             [rt.delete_route(route) for route in link.routes]
             + [rt.delete_neighbour(neighbour) for neighbour in link.neighbours]
         )
-        self._link.execute([way for address in link.addresses for way in self.overlay.reopen_way(address)])
+        self._link.execute([request for address in link.addresses for request in self.overlay.restore_route(address)])
 
-    def cut_off(self, task_id: str) -> None:
+    def delete_link(self, task_id: str) -> None:
         """Removes a task's link immediately, so that it can be recreated."""
         link = self.tasks.get(task_id)
         self.detach(task_id)
         if link is not None:
             self._link.execute([rt.delete_link(link.name)])
 
-    def let_fade(self, index: int) -> None:
+    def expect_link_removal(self, index: int) -> None:
         """Records that a link's namespace was released and the kernel will remove the link soon."""
         self._spares.discard(index)
-        self._fading[index] = time.monotonic() + _FADING_S
+        self._removal_deadlines[index] = time.monotonic() + _LINK_REMOVAL_TIMEOUT_S
 
     # ---- other nodes -----------------------------------------------------------------------------------------------
     def update(self, network: Network) -> None:
         """Records new overlay settings and added subnets. The next repair applies them to the kernel."""
         self.network = network
-        for side in self.sides:
-            side.update(network)
-        self.overlay.move(network)
-        self._name_node()
-        self._nftables.distrust()
-        self._routing.distrust()
-        if self.overlay.wanted is None:
-            self.leave_overlay()
+        for state in self.family_states:
+            state.update(network)
+        self.overlay.configure(network)
+        self._update_node_alias()
+        self._nftables.invalidate()
+        self._routing.invalidate()
+        if self.overlay.desired is None:
+            self.delete_vxlan()
 
-    def lacks_overlay(self) -> bool:
+    def needs_vxlan(self) -> bool:
         """Returns whether the VXLAN device is missing or has the wrong settings."""
-        if self.overlay.wanted is None:
+        if self.overlay.desired is None:
             return False
         bodies = {rt.read_link(body).name: body for body in self._link.dump(rt.list_links())}
         body = bodies.get(limits.OVERLAY_LINK)
-        return body is None or vxlan.read(body) != self.overlay.wanted
+        return body is None or vxlan.read(body) != self.overlay.desired
 
-    def leave_overlay(self) -> None:
+    def delete_vxlan(self) -> None:
         """Removes the VXLAN device immediately, because it reserves its VNI on the whole node."""
         self.overlay.index = 0
         self._link.execute([rt.delete_link(limits.OVERLAY_LINK)])
 
-    def leave_node(self) -> None:
+    def release_host_resources(self) -> None:
         """Releases the network's resources in the host namespace, except for the uplink."""
-        self.leave_overlay()
+        self.delete_vxlan()
 
-    def wire_gateway(self, side: Side) -> bytes | None:  # noqa: ARG002 -- for networks on a wire
+    def lan_gateway(self, state: FamilyState) -> bytes | None:  # noqa: ARG002 -- used by subclasses
         """Returns the LAN gateway of a direct network (b"" for none), or None if this router is the gateway."""
         return None
 
@@ -289,16 +291,16 @@ class Router:
     @property
     def services(self) -> dict[str, Service]:
         """The network's services by ID."""
-        return self.sides[0].balancing.services
+        return self.family_states[0].balancer.services
 
     @property
     def ports(self) -> dict[tuple[str, int], PublishedPort]:
         """The network's published ports by (protocol, published)."""
-        return self.sides[0].balancing.ports
+        return self.family_states[0].balancer.ports
 
-    def holder_of(self, vip: str) -> str | None:
+    def vip_owner(self, vip: str) -> str | None:
         """Returns the ID of the service that owns a VIP, or None if the VIP is free."""
-        return next(filter(None, (side.balancing.holder_of(vip) for side in self.sides)), None)
+        return next(filter(None, (state.balancer.vip_owner(vip) for state in self.family_states)), None)
 
     def put_service(self, service: Service) -> None:
         """Adds or replaces a service."""
@@ -309,74 +311,78 @@ class Router:
         changed, removed = list(changed), list(removed)
         services: dict[str, Service | None] = dict.fromkeys(removed)
         services.update((service.id, service) for service in changed)
-        difference = self.overlay.remotes.change(services)
-        if any((difference.routes_set, difference.routes_gone, difference.nodes_new, difference.nodes_gone)):
-            self._routing.distrust()
+        delta = self.overlay.remotes.change(services)
+        if any((delta.routes_set, delta.routes_removed, delta.nodes_added, delta.nodes_removed)):
+            self._routing.invalidate()
         # Add routes before sending traffic. `flush_stale_flows` deletes old routes once traffic has stopped.
-        self._link.execute(self.overlay.open_ways(difference, self.task_of_address))
-        for side in self.sides:
-            side.change(side.balancing.put_services(changed, removed))
-        self.overlay.leave_ways(difference)
+        self._link.execute(self.overlay.add_routes(delta, self.task_of_address))
+        for state in self.family_states:
+            state.change(state.balancer.put_services(changed, removed))
+        self.overlay.retire_routes(delta)
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> None:
         """Replaces the network's published ports, keyed by (protocol, published)."""
-        for side in self.sides:
-            side.change(side.balancing.set_ports(ports))
+        for state in self.family_states:
+            state.change(state.balancer.set_ports(ports))
 
     def put_port(self, port: PublishedPort) -> None:
         """Adds or replaces a port."""
-        for side in self.sides:
-            side.change(side.balancing.put_port(port))
+        for state in self.family_states:
+            state.change(state.balancer.put_port(port))
 
     def remove_port(self, key: tuple[str, int]) -> None:
         """Removes a port if it exists."""
-        for side in self.sides:
-            side.change(side.balancing.remove_port(key))
+        for state in self.family_states:
+            state.change(state.balancer.remove_port(key))
 
-    def forget_stale_flows(self, *, spare_unanswered: bool) -> list[tuple[Side, conntrack.Forgotten]]:
+    def flush_stale_flows(self, *, spare_unanswered: bool) -> list[tuple[FamilyState, conntrack.FlushResult]]:
         """Deletes the conntrack entries of removed backends and tasks, and then their routes.
 
         This runs shortly after the change, when published ports have been updated too. A client that is still
         connecting then retransmits and reaches another backend instead of getting "no route to host".
         """
-        gone = self._gone.union(self.overlay.left).difference(self.task_of_address, self.overlay.remotes.routes)
-        self._gone.clear()
-        forgotten = [(side, side.forget_stale_flows(gone, spare_unanswered=spare_unanswered)) for side in self.sides]
-        if not any(each.spared for _, each in forgotten):
-            self._link.execute(self.overlay.close_left_ways())
-        return forgotten
+        removed = self._released_addresses.union(self.overlay.retired).difference(
+            self.task_of_address, self.overlay.remotes.routes
+        )
+        self._released_addresses.clear()
+        flushed = [
+            (state, state.flush_stale_flows(removed, spare_unanswered=spare_unanswered)) for state in self.family_states
+        ]
+        if not any(result.spared for _, result in flushed):
+            self._link.execute(self.overlay.delete_retired_routes())
+        return flushed
 
-    def overfull(self) -> list[str]:
+    def oversubscribed_vips(self) -> list[str]:
         """Returns the VIPs that have more backends than slots."""
-        return [vip for side in self.sides for vip in side.balancing.overfull()]
+        return [vip for state in self.family_states for vip in state.balancer.oversubscribed_vips()]
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def repair(self, namespaces: netns.Namespaces) -> list[tuple[str, str]]:
         """Repairs the namespace, except for missing task links. Returns the repairs as (kind, detail)."""
-        self._gone.update(self.overlay.left)
-        self._link.execute(self.overlay.close_left_ways())
-        found: list[tuple[str, str]] = []
+        self._released_addresses.update(self.overlay.retired)
+        self._link.execute(self.overlay.delete_retired_routes())
+        repairs: list[tuple[str, str]] = []
         if not namespaces.is_namespace(self.path):
             netns.release(self.path)
-            netns.keep(self.fd, self.path)
-            found.append(("router-mount", f"{self.path} was not mounted"))
+            netns.pin(self.fd, self.path)
+            repairs.append(("router-mount", f"{self.path} was not mounted"))
         with namespaces.inside(self.fd):
-            found += [("router-sysctl", f"{name} differed") for name in self._write_sysctls()]
-        if not self._nftables.is_as_left():
-            with self._nftables.examined():
-                found += [each for side in self.sides for each in side.repair_table()]
+            repairs += [("router-sysctl", f"{name} differed") for name in self._write_sysctls()]
+        if not self._nftables.is_in_sync():
+            with self._nftables.full_repair():
+                repairs += [repair for state in self.family_states for repair in state.repair_table()]
         links = rt.links_by_name(self._link)
         self._up = {link.index for link in links.values() if link.is_up}
         overlay = links.get(limits.OVERLAY_LINK)
-        self.overlay.index = overlay.index if overlay is not None and self.overlay.wanted is not None else 0
-        found += self._repair_stale_links(links)
-        found += self._repair_down_links(links)
-        ours = (limits.ROUTER_UPLINK, limits.OVERLAY_LINK, limits.TASK_LINK_PREFIX)
-        mtus = {name: self.network.mtu for name in links if name.startswith(ours)}
-        found += [("router-mtu", text) for text in repair_mtus(self._link, mtus)]
-        found += self._routing.repair(links)
-        found += self.overlay.repair_forwarding(self._link)
-        return found
+        self.overlay.index = overlay.index if overlay is not None and self.overlay.desired is not None else 0
+        repairs += self._repair_stale_links(links)
+        repairs += self._repair_down_links(links)
+        managed = (limits.ROUTER_UPLINK, limits.OVERLAY_LINK, limits.TASK_LINK_PREFIX)
+        mtus = {name: self.network.mtu for name in links if name.startswith(managed)}
+        repairs += [("router-mtu", text) for text in repair_mtus(self._link, mtus)]
+        repairs += self._routing.repair(links)
+        repairs += self.overlay.repair_forwarding(self._link)
+        return repairs
 
     def has_link(self, task_id: str) -> bool:
         """Returns whether the task's link was up at the last ``repair``. A query per task would be too slow."""
@@ -384,8 +390,8 @@ class Router:
 
     def _repair_stale_links(self, links: dict[str, rt.Link]) -> list[tuple[str, str]]:
         now = time.monotonic()
-        self._fading = {index: until for index, until in self._fading.items() if until > now}
-        known = {link.index for link in self.tasks.values()} | self._fading.keys() | self._spares
+        self._removal_deadlines = {index: until for index, until in self._removal_deadlines.items() if until > now}
+        known = {link.index for link in self.tasks.values()} | self._removal_deadlines.keys() | self._spares
         stale = [
             name for name, link in links.items() if name.startswith(limits.TASK_LINK_PREFIX) and link.index not in known
         ]
@@ -393,7 +399,7 @@ class Router:
         return [("stale-link", f"link {name} belongs to no task") for name in stale]
 
     def _repair_down_links(self, links: dict[str, rt.Link]) -> list[tuple[str, str]]:
-        ours = (links.get(name) for name in ("lo", limits.ROUTER_UPLINK, limits.OVERLAY_LINK))
-        down = [link for link in ours if link is not None and not link.is_up]
+        managed = (links.get(name) for name in ("lo", limits.ROUTER_UPLINK, limits.OVERLAY_LINK))
+        down = [link for link in managed if link is not None and not link.is_up]
         self._link.execute([rt.set_link_up(link.index, link.name) for link in down])
         return [("router-link", f"{link.name} was down") for link in down]

@@ -7,19 +7,19 @@ from dataclasses import replace
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet, family_of, format_address
-from orch_network.datapath.address_family import Side, Uplink
+from orch_network.datapath.address_family import FamilyState, Uplink
 from orch_network.datapath.overlay import MESH_TABLE, Overlay
-from orch_network.datapath.rules import ANSWER_MARK, MESH_ANSWER_MARK
+from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.datapath.task_link import TaskLink
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NetlinkSocket
 
 #: The routing rule and table that send replies to external clients through the uplink.
-_ANSWER_RULE, _ANSWER_TABLE = 100, 100
+_REPLY_RULE, _REPLY_TABLE = 100, 100
 #: The routing rule for replies to clients that connected through another node.
 _MESH_RULE = 101
 #: Repairs as (kind, detail).
-Found = list[tuple[str, str]]
+Repairs = list[tuple[str, str]]
 
 
 class Routing:
@@ -27,7 +27,7 @@ class Routing:
 
     Args:
         link: A netlink socket in the namespace.
-        sides: The state of each address family.
+        family_states: The state of each address family.
         uplink: The link to the node.
         overlay: The connection to other nodes.
         tasks: A live view of the attached tasks' links, by task ID.
@@ -36,74 +36,74 @@ class Routing:
     def __init__(
         self,
         link: NetlinkSocket,
-        sides: Sequence[Side],
+        family_states: Sequence[FamilyState],
         uplink: Uplink,
         overlay: Overlay,
         tasks: Mapping[str, TaskLink],
     ) -> None:
         self._link = link
-        self._sides = sides
+        self._family_states = family_states
         self._uplink = uplink
         self._overlay = overlay
         self._tasks = tasks
         self._blocked: frozenset[Subnet] = frozenset()
         #: For each family, the hash of the last route dump that matched the desired state.
-        self._seen: dict[Family, int] = {}
+        self._verified_hashes: dict[Family, int] = {}
 
-    def distrust(self) -> None:
+    def invalidate(self) -> None:
         """Forces a full route comparison at the next repair. Call it when the desired routes change."""
-        self._seen.clear()
+        self._verified_hashes.clear()
 
     def block(self, subnets: frozenset[Subnet]) -> None:
         """Replaces the unreachable subnets. Routes to tasks are more specific, so subnets may overlap."""
         if subnets == self._blocked:
             return
         before, self._blocked = self._blocked, subnets
-        self.distrust()
-        for side in self._sides:
-            added = _unreachable_routes(subnets - before, side.family)
-            removed = _unreachable_routes(before - subnets - set(side.subnets), side.family)
+        self.invalidate()
+        for state in self._family_states:
+            added = _unreachable_routes(subnets - before, state.family)
+            removed = _unreachable_routes(before - subnets - set(state.subnets), state.family)
             self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
 
-    def repair(self, links: Mapping[str, rt.Link]) -> Found:
+    def repair(self, links: Mapping[str, rt.Link]) -> Repairs:
         """Runs one repair pass. ``links`` holds the namespace's links by name."""
-        found: Found = []
-        for side in self._sides:
-            found += self._repair_addresses(side, links)
-            found += self._repair_routes(side, links)
-            found += self._repair_rules(side.family)
-            found += self._repair_neighbours(side.family, links)
-        return found
+        repairs: Repairs = []
+        for state in self._family_states:
+            repairs += self._repair_addresses(state, links)
+            repairs += self._repair_routes(state, links)
+            repairs += self._repair_rules(state.family)
+            repairs += self._repair_neighbours(state.family, links)
+        return repairs
 
-    def _repair_addresses(self, side: Side, links: Mapping[str, rt.Link]) -> Found:
-        found, requests = [], []
-        family = side.family
-        present = {rt.read_address(body) for body in self._link.dump(rt.list_addresses(family))}
-        wanted = (
-            ("lo", side.gateway, family.bits),
-            (limits.ROUTER_UPLINK, side.uplink_address, self._uplink.prefix_length(family)),
+    def _repair_addresses(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Repairs:
+        repairs, requests = [], []
+        family = state.family
+        current = {rt.read_address(body) for body in self._link.dump(rt.list_addresses(family))}
+        desired = (
+            ("lo", state.gateway, family.bits),
+            (limits.ROUTER_UPLINK, state.uplink_address, self._uplink.prefix_length(family)),
         )
-        for name, address, prefix_length in wanted:
+        for name, address, prefix_length in desired:
             link = links.get(name)
-            if link is not None and (link.index, address, prefix_length) not in present:
+            if link is not None and (link.index, address, prefix_length) not in current:
                 requests.append(rt.add_address(link.index, address, prefix_length))
-                found.append(("router-address", f"{name} lacked {format_address(address)}/{prefix_length}"))
+                repairs.append(("router-address", f"{name} lacked {format_address(address)}/{prefix_length}"))
         self._link.execute(requests)
-        return found
+        return repairs
 
-    def _repair_routes(self, side: Side, links: Mapping[str, rt.Link]) -> Found:
-        bodies = self._link.dump(rt.list_routes(side.family))
+    def _repair_routes(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Repairs:
+        bodies = self._link.dump(rt.list_routes(state.family))
         # Comparing 10,000 routes takes 0.1 s, so skip it if the dump has not changed.
         digest = hash(b"".join(bodies))
-        if self._seen.get(side.family) == digest:
+        if self._verified_hashes.get(state.family) == digest:
             return []
-        wanted = {_route_key(route): route for route in self._wanted_routes(side, links)}
+        desired = {_route_key(route): route for route in self._desired_routes(state, links)}
         read = map(rt.read_route, bodies)
-        present = {_route_key(route): route for route in read if route is not None}
-        missing = [route for key, route in wanted.items() if present.get(key) != route]
-        stale = [route for key, route in present.items() if key not in wanted]
+        current = {_route_key(route): route for route in read if route is not None}
+        missing = [route for key, route in desired.items() if current.get(key) != route]
+        stale = [route for key, route in current.items() if key not in desired]
         if not missing and not stale:
-            self._seen[side.family] = digest
+            self._verified_hashes[state.family] = digest
             return []
         self._link.execute([rt.delete_route(route) for route in stale])
         self._link.execute([rt.replace_route(route) for route in missing])
@@ -111,48 +111,48 @@ class Routing:
             ("stale-route", f"route {route.describe()} was stale") for route in stale
         ]
 
-    def _wanted_routes(self, side: Side, links: Mapping[str, rt.Link]) -> list[rt.Route]:
-        routes = _unreachable_routes(self._blocked | set(side.subnets), side.family)
+    def _desired_routes(self, state: FamilyState, links: Mapping[str, rt.Link]) -> list[rt.Route]:
+        routes = _unreachable_routes(self._blocked | set(state.subnets), state.family)
         uplink = links.get(limits.ROUTER_UPLINK)
         if uplink is not None:
-            outward = rt.Route(side.family.any_address, 0, uplink.index, side.next_hop)
-            routes += [outward, replace(outward, table=_ANSWER_TABLE)]
+            outward = rt.Route(state.family.any_address, 0, uplink.index, state.next_hop)
+            routes += [outward, replace(outward, table=_REPLY_TABLE)]
         indexes = {link.index for link in links.values()}
         local = {address for link in self._tasks.values() for address in link.addresses}
-        routes += self._overlay.wanted_routes(local)
+        routes += self._overlay.desired_routes(local)
         routes += [route for link in self._tasks.values() if link.index in indexes for route in link.routes]
-        return [route for route in routes if family_of(route.destination) is side.family]
+        return [route for route in routes if family_of(route.destination) is state.family]
 
-    def _repair_rules(self, family: Family) -> Found:
-        wanted = [rt.RoutingRule(_ANSWER_RULE, _ANSWER_TABLE, mark=ANSWER_MARK)]
-        if self._overlay.wanted is not None:
-            wanted.append(rt.RoutingRule(_MESH_RULE, MESH_TABLE, mark=MESH_ANSWER_MARK))
+    def _repair_rules(self, family: Family) -> Repairs:
+        desired = [rt.RoutingRule(_REPLY_RULE, _REPLY_TABLE, mark=REPLY_MARK)]
+        if self._overlay.desired is not None:
+            desired.append(rt.RoutingRule(_MESH_RULE, MESH_TABLE, mark=MESH_REPLY_MARK))
         priorities = {rt.read_rule_priority(body) for body in self._link.dump(rt.list_rules(family))}
-        missing = [rule for rule in wanted if rule.priority not in priorities]
+        missing = [rule for rule in desired if rule.priority not in priorities]
         self._link.execute([rt.add_rule(family, rule) for rule in missing])
         return [("router-rule", f"routing rule {rule.priority} was missing") for rule in missing]
 
-    def _wanted_neighbours(self, links: Mapping[str, rt.Link]) -> set[rt.Neighbour]:
+    def _desired_neighbours(self, links: Mapping[str, rt.Link]) -> set[rt.Neighbour]:
         indexes = {link.index for link in links.values()}
-        wanted = {each for link in self._tasks.values() if link.index in indexes for each in link.neighbours}
+        desired = {neighbour for link in self._tasks.values() if link.index in indexes for neighbour in link.neighbours}
         uplink = links.get(limits.ROUTER_UPLINK)
-        if uplink is not None and self._sides[-1].family is IPV6:
-            wanted.add(rt.Neighbour(uplink.index, self._uplink.node_address(IPV6), self._uplink.node_mac))
-        return wanted | self._overlay.wanted_neighbours()
+        if uplink is not None and self._family_states[-1].family is IPV6:
+            desired.add(rt.Neighbour(uplink.index, self._uplink.node_address(IPV6), self._uplink.node_mac))
+        return desired | self._overlay.desired_neighbours()
 
-    def _repair_neighbours(self, family: Family, links: Mapping[str, rt.Link]) -> Found:
-        wanted = {each for each in self._wanted_neighbours(links) if family_of(each.address) is family}
+    def _repair_neighbours(self, family: Family, links: Mapping[str, rt.Link]) -> Repairs:
+        desired = {neighbour for neighbour in self._desired_neighbours(links) if family_of(neighbour.address) is family}
         read = (rt.read_neighbour(body) for body in self._link.dump(rt.list_neighbours(family)))
-        present = {neighbour for neighbour in read if neighbour is not None}
+        current = {neighbour for neighbour in read if neighbour is not None}
         own = {link.index for name, link in links.items() if name.startswith(limits.TASK_LINK_PREFIX)}
         own |= {self._overlay.index} - {0}
-        wanted_places = {(neighbour.link, neighbour.address) for neighbour in wanted}
+        desired_keys = {(neighbour.link, neighbour.address) for neighbour in desired}
         stale = [
             neighbour
-            for neighbour in present
-            if neighbour.link in own and (neighbour.link, neighbour.address) not in wanted_places
+            for neighbour in current
+            if neighbour.link in own and (neighbour.link, neighbour.address) not in desired_keys
         ]
-        missing = wanted - present
+        missing = desired - current
         self._link.execute([rt.delete_neighbour(neighbour) for neighbour in stale])
         self._link.execute([rt.replace_neighbour(neighbour) for neighbour in missing])
         return [

@@ -16,8 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, parse_address
-from orch_network.datapath.digest import short_digest
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, parse_address, short_digest
 from orch_network.kernel import nftexpr as x
 from orch_network.kernel.netns import in_user_namespace
 from orch_network.kernel.nftables import (
@@ -45,10 +44,10 @@ R = x.REG
 R0, R1, R2 = R[:3]
 
 #: Marks replies to external clients inside a router. A routing rule sends them to the uplink.
-ANSWER_MARK = 1
+REPLY_MARK = 1
 
 #: Marks replies to flows that target the subnet, whose client may be another node. Used only inside routers.
-MESH_ANSWER_MARK = 2
+MESH_REPLY_MARK = 2
 
 _RESOLVER, _DNS_PORT = parse_address(limits.DNS_ADDRESS, "resolver"), (53).to_bytes(2, "big")
 _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
@@ -188,15 +187,15 @@ def router_ruleset(
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
     # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
-    mesh_answers: tuple[NftRule, ...] = ()
+    mesh_replies: tuple[NftRule, ...] = ()
     mesh_sources: tuple[NftRule, ...] = ()
     if underlay:
-        mesh_answers = tuple(
+        mesh_replies = tuple(
             _rule(
                 x.original_destination(family, R0),
                 in_subnet,
-                x.is_answer(R0),
-                x.immediate(R0, MESH_ANSWER_MARK.to_bytes(4, sys.byteorder)),
+                x.is_reply(R0),
+                x.immediate(R0, MESH_REPLY_MARK.to_bytes(4, sys.byteorder)),
                 x.set_mark(R0),
             )
             for in_subnet in in_subnets
@@ -212,10 +211,10 @@ def router_ruleset(
             ),
         )
     # For IPv4, the kernel's rp_filter prevents spoofing.
-    honest_sources: tuple[NftRule, ...] = ()
+    anti_spoofing: tuple[NftRule, ...] = ()
     if family is IPV6:
         from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
-        honest_sources = (_rule(*from_tasks, x.has_no_way_back(R0), x.drop()),)
+        anti_spoofing = (_rule(*from_tasks, x.fails_reverse_path(R0), x.drop()),)
     refuse = (x.is_new_connection(R0), x.reject_prohibited(family))
     egress = [_rule(*to_uplink, *refuse)] if internal else []
     egress += [
@@ -235,16 +234,16 @@ def router_ruleset(
             (
                 Chain("answers", "filter", HOOK_PREROUTING, PRIORITY_MANGLE),
                 (
-                    *honest_sources,
+                    *anti_spoofing,
                     # An external client's address may be inside the subnet, but replies must still use the uplink.
                     _rule(
                         x.original_destination(family, R0),
                         x.equals(R0, uplink_address),
-                        x.is_answer(R0),
-                        x.immediate(R0, ANSWER_MARK.to_bytes(4, sys.byteorder)),
+                        x.is_reply(R0),
+                        x.immediate(R0, REPLY_MARK.to_bytes(4, sys.byteorder)),
                         x.set_mark(R0),
                     ),
-                    *mesh_answers,
+                    *mesh_replies,
                 ),
             ),
             (
@@ -282,7 +281,7 @@ def router_ruleset(
                     ),
                     *mesh_sources,
                     # Networks may have overlapping subnets, so task addresses must not leave the router.
-                    *(_rule(*to_uplink, x.source_address(family, R0), each, *hide_source) for each in in_subnets),
+                    *(_rule(*to_uplink, x.source_address(family, R0), match, *hide_source) for match in in_subnets),
                 ),
             ),
         ),
@@ -308,7 +307,7 @@ def task_ruleset(udp_port: int, tcp_port: int, *, translate: bool | None = None)
     ]
     answers = [
         _rule(
-            *(x.source_address(IPV4, R0), *_resolver_by(protocol)),
+            *(x.source_address(IPV4, R0), *_match_resolver(protocol)),
             *(x.source_port(R0), x.equals(R0, port)),
             *(x.immediate(R0, _DNS_PORT), x.set_source_port(protocol, R0)),
         )
@@ -322,14 +321,14 @@ def task_ruleset(udp_port: int, tcp_port: int, *, translate: bool | None = None)
     )
 
 
-def _resolver_by(protocol: int) -> tuple[bytes, ...]:
+def _match_resolver(protocol: int) -> tuple[bytes, ...]:
     """Matches packets of a protocol if the first register holds the DNS server's address."""
     return x.equals(R0, _RESOLVER), x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))
 
 
 def _to_resolver(protocol: int, change: tuple[bytes, ...]) -> NftRule:
     port = x.destination_port(R0), x.equals(R0, _DNS_PORT)
-    return _rule(x.destination_address(IPV4, R0), *_resolver_by(protocol), *port, *change)
+    return _rule(x.destination_address(IPV4, R0), *_match_resolver(protocol), *port, *change)
 
 
 def _translated(port: bytes) -> tuple[bytes, ...]:

@@ -44,7 +44,7 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
     return tuple(owners)
 
 
-def hand_over(previous: Sequence[B | None], gone: Sequence[B], new: Sequence[B]) -> tuple[B | None, ...]:
+def transfer(previous: Sequence[B | None], removed: Sequence[B], new: Sequence[B]) -> tuple[B | None, ...]:
     """Gives the slots of each removed backend to one new backend, which preserves the balance."""
-    heirs = dict(zip(gone, new, strict=True))
-    return tuple([heirs.get(owner, owner) for owner in previous])  # type: ignore[arg-type]  # None is no key
+    successors = dict(zip(removed, new, strict=True))
+    return tuple([successors.get(owner, owner) for owner in previous])  # type: ignore[arg-type]  # None is never a key

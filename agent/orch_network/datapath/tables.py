@@ -13,7 +13,7 @@ from orch_network.limits import TABLE
 
 _TRIES: Final = 5
 #: Elements per batch. A batch must fit into the socket buffer, and 1,000 services have 120,000 elements.
-_REPAIRED_AT_ONCE: Final = 4096
+_ELEMENTS_PER_BATCH: Final = 4096
 
 
 def install(nftables: Nftables, ruleset: Ruleset) -> None:
@@ -37,17 +37,17 @@ def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
         return [f"table {TABLE} was missing"]
     chains, tags, sets = nftables.chains(TABLE), nftables.rule_tags(TABLE), nftables.sets(TABLE)
     batch = nftables.batch(f"repair table {TABLE}")
-    found: list[str] = []
+    repairs: list[str] = []
     for number, element_set in enumerate(ruleset.sets, 1):
         if element_set.name not in sets:
-            found.append(f"set {element_set.name} was missing")
+            repairs.append(f"set {element_set.name} was missing")
             batch.add_set(TABLE, element_set, number)
     for chain, _ in ruleset.chains:
-        present = chains.get(chain.name)
-        if present == chain:
+        current = chains.get(chain.name)
+        if current == chain:
             continue
-        found.append(f"chain {chain.name} was {'missing' if present is None else 'of another kind'}")
-        if present is not None:
+        repairs.append(f"chain {chain.name} was {'missing' if current is None else 'of the wrong type'}")
+        if current is not None:
             batch.flush_chain(TABLE, chain.name)
             batch.delete_chain(TABLE, chain.name)
             tags.pop(chain.name, None)
@@ -56,46 +56,46 @@ def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
         if rules is None or tags.get(chain.name, []) == [rule.tag for rule in rules]:
             continue
         if chains.get(chain.name) == chain:
-            found.append(f"rules of chain {chain.name} differed")
+            repairs.append(f"rules of chain {chain.name} differed")
             batch.flush_chain(TABLE, chain.name)
         for rule in rules:
             batch.add_rule(TABLE, chain.name, rule)
     nftables.commit(batch)
-    return found
+    return repairs
 
 
 def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:
     """Adds the changes from ``before`` to ``after`` to a batch. Returns the number of changed elements."""
     if before == after:
         return 0
-    gone = [key for key, data in before.items() if after.get(key) != data]
+    removed = [key for key, data in before.items() if after.get(key) != data]
     new = {key: data for key, data in after.items() if before.get(key) != data}
-    if gone:
-        batch.delete_elements(TABLE, set_name, gone)
+    if removed:
+        batch.delete_elements(TABLE, set_name, removed)
     if new:
         batch.add_elements(TABLE, set_name, new)
-    return len(set(gone) | set(new))
+    return len(set(removed) | set(new))
 
 
-def repair_elements(nftables: Nftables, wanted: Mapping[str, Mapping[bytes, bytes]]) -> list[str]:
+def repair_elements(nftables: Nftables, desired: Mapping[str, Mapping[bytes, bytes]]) -> list[str]:
     """Repairs the elements of the named sets and describes the repairs."""
-    different = {set_name: _repair_set(nftables, set_name, elements) for set_name, elements in wanted.items()}
+    different = {set_name: _repair_set(nftables, set_name, elements) for set_name, elements in desired.items()}
     return [f"{count} elements of {set_name} differed" for set_name, count in different.items() if count]
 
 
-def _repair_set(nftables: Nftables, set_name: str, wanted: Mapping[bytes, bytes]) -> int:
+def _repair_set(nftables: Nftables, set_name: str, desired: Mapping[bytes, bytes]) -> int:
     """Repairs a set and returns the number of elements that differed."""
     repaired = 0
     for tries_left in reversed(range(_TRIES)):
-        present = nftables.elements(TABLE, set_name)
-        if present == wanted:
+        current = nftables.elements(TABLE, set_name)
+        if current == desired:
             break
-        different = [key for key in present.keys() | wanted.keys() if present.get(key) != wanted.get(key)]
+        different = [key for key in current.keys() | desired.keys() if current.get(key) != desired.get(key)]
         try:
-            for start in range(0, len(different), _REPAIRED_AT_ONCE):
-                keys = different[start : start + _REPAIRED_AT_ONCE]
+            for start in range(0, len(different), _ELEMENTS_PER_BATCH):
+                keys = different[start : start + _ELEMENTS_PER_BATCH]
                 batch = nftables.batch(f"repair elements of {set_name}")
-                change_elements(batch, set_name, _some(present, keys), _some(wanted, keys))
+                change_elements(batch, set_name, _subset(current, keys), _subset(desired, keys))
                 nftables.commit(batch)
                 repaired += len(keys)
         except KernelError as failure:
@@ -107,5 +107,5 @@ def _repair_set(nftables: Nftables, set_name: str, wanted: Mapping[bytes, bytes]
     return repaired
 
 
-def _some(elements: Mapping[bytes, bytes], keys: Iterable[bytes]) -> dict[bytes, bytes]:
+def _subset(elements: Mapping[bytes, bytes], keys: Iterable[bytes]) -> dict[bytes, bytes]:
     return {key: elements[key] for key in keys if key in elements}

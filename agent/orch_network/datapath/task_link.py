@@ -9,7 +9,7 @@ from orch_network.kernel import rtnetlink as rt
 
 
 @dataclass(frozen=True, slots=True)
-class LinkPlace:
+class TaskLinkEnd:
     """The name, index and namespace of the task's end of a link."""
 
     name: str

@@ -17,7 +17,7 @@ from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import task_ruleset
 from orch_network.datapath.tables import install, repair_ruleset
-from orch_network.datapath.task_link import LinkPlace
+from orch_network.datapath.task_link import TaskLinkEnd
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
@@ -77,17 +77,17 @@ class FreshNamespace:
     def close(self) -> None:
         """Releases the namespace and its sockets."""
         if self.router is not None:
-            self.router.let_fade(self.spare)
+            self.router.expect_link_removal(self.spare)
         self.release()
         self.sockets.close()
 
-    def link_ahead(self, router: Router, namespaces: netns.Namespaces) -> None:
+    def prelink(self, router: Router, namespaces: netns.Namespaces) -> None:
         """Creates the first link for a future task on the router's network."""
-        self.spare = router.link_spare(LinkPlace(FIRST_LINK, _FIRST_INDEX, self.fd))
+        self.spare = router.link_spare(TaskLinkEnd(FIRST_LINK, _FIRST_INDEX, self.fd))
         self.router = router
         if router.has_ipv6:
             with namespaces.inside(self.fd):
-                _let_ipv6_onto(FIRST_LINK)
+                _enable_ipv6_on(FIRST_LINK)
         next_hops = [_next_hop(_FIRST_INDEX, family) for family in router.families]
         self.link.execute([rt.set_link_up(_FIRST_INDEX, FIRST_LINK), *map(rt.replace_neighbour, next_hops)])
         router.activate_link(self.spare)
@@ -98,7 +98,7 @@ class FreshNamespace:
         os.close(self.fd)
 
 
-def make_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
+def create_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
     """Creates a namespace that is ready for its links."""
     with contextlib.ExitStack() as undo, namespaces.inside_new() as fd:
         link = NetlinkSocket(NETLINK_ROUTE)
@@ -134,16 +134,16 @@ class NamespacePool:
         #: By network ID, with the most recently used network last.
         self._linked: dict[str, tuple[Router, deque[FreshNamespace]]] = {}
 
-    def expect(self, router: Router) -> None:
+    def mark_used(self, router: Router) -> None:
         """Marks a network as recently used, so that the pool links namespaces to it."""
-        if not router.links_ahead:
+        if not router.supports_prelinking:
             return
         network_id = router.network.id
         self._linked[network_id] = self._linked.pop(network_id, (router, deque()))
         if len(self._linked) > limits.POOL_NETWORKS:
-            self.forget(next(iter(self._linked)))
+            self.discard(next(iter(self._linked)))
 
-    def forget(self, network_id: str) -> None:
+    def discard(self, network_id: str) -> None:
         """Discards the namespaces that are linked to a network."""
         _, linked = self._linked.pop(network_id, (None, deque[FreshNamespace]()))
         _close_all(linked)
@@ -153,18 +153,18 @@ class NamespacePool:
         _, linked = self._linked.get(network_id, (None, None))
         if linked:
             return linked.popleft()
-        return self._plain.popleft() if self._plain else make_namespace(self._namespaces)
+        return self._plain.popleft() if self._plain else create_namespace(self._namespaces)
 
     def refill_one(self) -> bool:
         """Adds one namespace. Returns False if the pool was already full."""
         if len(self._plain) < limits.POOL_SIZE:
-            self._plain.append(make_namespace(self._namespaces))
+            self._plain.append(create_namespace(self._namespaces))
             return True
         for router, linked in self._linked.values():
             if len(linked) < limits.POOL_SIZE:
-                fresh = make_namespace(self._namespaces)
+                fresh = create_namespace(self._namespaces)
                 try:
-                    fresh.link_ahead(router, self._namespaces)
+                    fresh.prelink(router, self._namespaces)
                 except KernelError:
                     fresh.close()
                     raise
@@ -175,7 +175,7 @@ class NamespacePool:
     def close(self) -> None:
         """Releases all namespaces."""
         for network_id in list(self._linked):
-            self.forget(network_id)
+            self.discard(network_id)
         _close_all(self._plain)
 
 
@@ -185,7 +185,7 @@ def _close_all(ready: deque[FreshNamespace]) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class TaskAddress:
+class InterfaceAddress:
     """An address on a task's interface. ``is_default`` is set if the interface has the family's default route.
 
     ``lan_gateway`` is None on a routed network. On a direct network it is the LAN's gateway, or b"" if there is none.
@@ -194,7 +194,7 @@ class TaskAddress:
     address: bytes
     subnet: Subnet
     is_default: bool
-    wire_gateway: bytes | None = None
+    lan_gateway: bytes | None = None
     #: Additional subnets of the same network.
     extra_subnets: tuple[Subnet, ...] = ()
 
@@ -206,14 +206,14 @@ class TaskAddress:
     @property
     def gateway(self) -> bytes:
         """The next hop, or b"" if there is none. On a routed network it exists only as a static neighbour entry."""
-        if self.wire_gateway is not None:
-            return self.wire_gateway
+        if self.lan_gateway is not None:
+            return self.lan_gateway
         return _gateway(self.family)
 
     @property
     def prefix_length(self) -> int:
         """The prefix length on the link: a single address on a routed network, the subnet on a direct network."""
-        return self.family.bits if self.wire_gateway is None else self.subnet.prefix_length
+        return self.family.bits if self.lan_gateway is None else self.subnet.prefix_length
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +221,7 @@ class InterfacePlan:
     """A task's interface, with one address for each family of its network."""
 
     position: int
-    places: tuple[TaskAddress, ...]
+    assignments: tuple[InterfaceAddress, ...]
 
     @property
     def name(self) -> str:
@@ -236,12 +236,16 @@ class InterfacePlan:
     @property
     def addresses(self) -> tuple[bytes, ...]:
         """The packed addresses. On a macvlan network, the first one determines the MAC."""
-        return tuple(place.address for place in self.places)
+        return tuple(assignment.address for assignment in self.assignments)
 
     @property
     def next_hops(self) -> list[rt.Neighbour]:
         """The neighbour entries that the interface needs."""
-        return [_next_hop(self.index, place.family) for place in self.places if place.wire_gateway is None]
+        return [
+            _next_hop(self.index, assignment.family)
+            for assignment in self.assignments
+            if assignment.lan_gateway is None
+        ]
 
 
 def _gateway(family: Family) -> bytes:
@@ -258,20 +262,22 @@ def enable_ipv6(plan: Sequence[InterfacePlan]) -> None:
 
     Links on a direct network also get a link-local address for neighbour discovery.
     """
-    for each in plan:
-        for place in each.places:
-            if place.family is IPV6:
-                _let_ipv6_onto(each.name, _IPV6_SETTINGS if place.wire_gateway is None else _IPV6_SETTINGS[1:])
+    for interface in plan:
+        for assignment in interface.assignments:
+            if assignment.family is IPV6:
+                _enable_ipv6_on(
+                    interface.name, _IPV6_SETTINGS if assignment.lan_gateway is None else _IPV6_SETTINGS[1:]
+                )
 
 
-def _let_ipv6_onto(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_SETTINGS) -> None:
+def _enable_ipv6_on(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_SETTINGS) -> None:
     for setting, value in settings:
         name = f"ipv6/conf/{link_name}/{setting}"
         if netns.read_sysctl(name) != value:
             netns.write_sysctl(name, value)
 
 
-def configure_requests(plan: Sequence[InterfacePlan], *, linked_ahead: bool = False) -> list[Request]:
+def configure_requests(plan: Sequence[InterfacePlan], *, prelinked: bool = False) -> list[Request]:
     """Returns the requests that configure a task's addresses, next hops and routes once its links exist.
 
     If ``prelinked`` is set, the first link is already up and has its next hop.
@@ -280,44 +286,53 @@ def configure_requests(plan: Sequence[InterfacePlan], *, linked_ahead: bool = Fa
     interface therefore gets a routing rule, which applies after the main table's specific routes.
     """
     requests: list[Request] = []
-    for each in plan:
-        if each.position or not linked_ahead:
-            requests.append(rt.set_link_up(each.index, each.name))
-            requests += [rt.replace_neighbour(next_hop) for next_hop in each.next_hops]
-        requests += [rt.add_address(each.index, place.address, place.prefix_length) for place in each.places]
-    requests += [rt.replace_route(route) for route in wanted_routes(plan)]
-    return requests + [rt.add_rule(family, rule) for family in families(plan) for rule in _wanted_rules(plan, family)]
+    for interface in plan:
+        if interface.position or not prelinked:
+            requests.append(rt.set_link_up(interface.index, interface.name))
+            requests += [rt.replace_neighbour(next_hop) for next_hop in interface.next_hops]
+        requests += [
+            rt.add_address(interface.index, assignment.address, assignment.prefix_length)
+            for assignment in interface.assignments
+        ]
+    requests += [rt.replace_route(route) for route in desired_routes(plan)]
+    return requests + [rt.add_rule(family, rule) for family in families(plan) for rule in _desired_rules(plan, family)]
 
 
 def families(plan: Sequence[InterfacePlan]) -> list[Family]:
     """Returns the address families that a task uses."""
-    return [family for family in (IPV4, IPV6) if any(place.family is family for each in plan for place in each.places)]
-
-
-def _wanted_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.RoutingRule]:
-    if len(plan) < 2:
-        return []
-    return [rt.RoutingRule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)] + [
-        rt.RoutingRule(_FIRST_RULE + each.position, _FIRST_TABLE + each.position, place.address)
-        for each in plan
-        for place in each.places
-        if place.family is family and not place.is_default
+    return [
+        family
+        for family in (IPV4, IPV6)
+        if any(assignment.family is family for interface in plan for assignment in interface.assignments)
     ]
 
 
-def wanted_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
+def _desired_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.RoutingRule]:
+    if len(plan) < 2:
+        return []
+    return [rt.RoutingRule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)] + [
+        rt.RoutingRule(_FIRST_RULE + interface.position, _FIRST_TABLE + interface.position, assignment.address)
+        for interface in plan
+        for assignment in interface.assignments
+        if assignment.family is family and not assignment.is_default
+    ]
+
+
+def desired_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
     """Returns the routes that a task's namespace should have."""
     routes = []
-    for each in plan:
-        for place in each.places:
-            table = rt.RT_TABLE_MAIN if place.is_default else _FIRST_TABLE + each.position
-            everywhere = place.family.any_address
-            if place.gateway:
-                routes.append(rt.Route(everywhere, 0, each.index, place.gateway, place.address, table))
-            if len(plan) > 1 and place.wire_gateway is None:
+    for interface in plan:
+        for assignment in interface.assignments:
+            table = rt.RT_TABLE_MAIN if assignment.is_default else _FIRST_TABLE + interface.position
+            any_address = assignment.family.any_address
+            if assignment.gateway:
+                routes.append(rt.Route(any_address, 0, interface.index, assignment.gateway, assignment.address, table))
+            if len(plan) > 1 and assignment.lan_gateway is None:
                 routes += [
-                    rt.Route(subnet.network, subnet.prefix_length, each.index, place.gateway, place.address)
-                    for subnet in (place.subnet, *place.extra_subnets)
+                    rt.Route(
+                        subnet.network, subnet.prefix_length, interface.index, assignment.gateway, assignment.address
+                    )
+                    for subnet in (assignment.subnet, *assignment.extra_subnets)
                 ]
     return routes
 
@@ -329,49 +344,50 @@ def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[Interf
         cleanup.callback(os.close, fd)
         with namespaces.inside(fd):
             link = cleanup.enter_context(contextlib.closing(NetlinkSocket(NETLINK_ROUTE)))
-        link.execute([rt.replace_route(route) for route in wanted_routes(plan)])
+        link.execute([rt.replace_route(route) for route in desired_routes(plan)])
 
 
-def missing_inside(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:
+def missing_configuration(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:
     """Describes the addresses, routes, next hops and rules that are missing from a task's namespace."""
-    return [text for family in families(plan) for text in _missing_of(link, plan, family)]
+    return [text for family in families(plan) for text in _missing_in_family(link, plan, family)]
 
 
-def _missing_of(link: NetlinkSocket, plan: Sequence[InterfacePlan], family: Family) -> list[str]:
+def _missing_in_family(link: NetlinkSocket, plan: Sequence[InterfacePlan], family: Family) -> list[str]:
     addresses = {rt.read_address(body) for body in link.dump(rt.list_addresses(family))}
     routes = {rt.read_route(body) for body in link.dump(rt.list_routes(family))}
     neighbours = {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(family))}
-    found = [
-        f"{each.name} lacked its {family.name} address"
-        for each in plan
-        for place in each.places
-        if place.family is family and (each.index, place.address, place.prefix_length) not in addresses
+    problems = [
+        f"{interface.name} lacked its {family.name} address"
+        for interface in plan
+        for assignment in interface.assignments
+        if assignment.family is family
+        and (interface.index, assignment.address, assignment.prefix_length) not in addresses
     ]
-    found += [
+    problems += [
         f"route {route.describe()} was missing"
-        for route in wanted_routes(plan)
+        for route in desired_routes(plan)
         if family_of(route.destination) is family and route not in routes
     ]
-    found += [
-        f"{each.name} lacked its next hop"
-        for each in plan
-        for next_hop in each.next_hops
+    problems += [
+        f"{interface.name} lacked its next hop"
+        for interface in plan
+        for next_hop in interface.next_hops
         if family_of(next_hop.address) is family and next_hop not in neighbours
     ]
-    wanted = {rule.priority for rule in _wanted_rules(plan, family)}
-    if wanted:
-        wanted -= {rt.read_rule_priority(body) for body in link.dump(rt.list_rules(family))}
-        found += [f"routing rule {priority} was missing" for priority in sorted(wanted)]
-    return found
+    desired = {rule.priority for rule in _desired_rules(plan, family)}
+    if desired:
+        desired -= {rt.read_rule_priority(body) for body in link.dump(rt.list_rules(family))}
+        problems += [f"routing rule {priority} was missing" for priority in sorted(desired)]
+    return problems
 
 
 def links_down_or_missing(links: Mapping[str, rt.Link], plan: Sequence[InterfacePlan]) -> list[InterfacePlan]:
     """Returns the interfaces that are missing or down."""
-    up = {each.index for each in links.values() if each.is_up}
-    return [each for each in plan if each.index not in up]
+    up = {interface.index for interface in links.values() if interface.is_up}
+    return [interface for interface in plan if interface.index not in up]
 
 
-class EnteredTask:
+class TaskNamespaceHandle:
     """Netlink sockets in a task's namespace, opened for repairs."""
 
     def __init__(self, namespaces: netns.Namespaces, fd: int) -> None:

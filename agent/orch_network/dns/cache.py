@@ -9,9 +9,9 @@ from orch_network.dns import message
 from orch_network.dns.message import Query
 from orch_network.dns.zone import Zone
 
-_MOST_ANSWERS = 256
+_MAX_ENTRIES = 256
 #: Enough for the longest name plus an EDNS record.
-_MOST_QUERY_BYTES = 300
+_MAX_QUERY_BYTES = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class _Answer:
     record_bytes: int
 
 
-class KeptAnswers:
+class DnsCache:
     """The cached responses of one task, keyed by the query bytes without the ID."""
 
     def __init__(self, zones: Sequence[Zone]) -> None:
@@ -34,7 +34,7 @@ class KeptAnswers:
         self._answers: dict[bytes, _Answer] = {}
         self._version = 0
 
-    def find(self, data: bytes, turn: int) -> tuple[bytes, str] | None:
+    def find(self, data: bytes, rotation: int) -> tuple[bytes, str] | None:
         """Returns the cached response and its outcome, or None. ``rotation`` selects the first address."""
         version = sum([zone.version for zone in self._zones])
         if self._version != version:
@@ -45,11 +45,11 @@ class KeptAnswers:
             return None
         if found.count < 2:
             return data[:2] + found.head, found.outcome
-        first = turn % found.count * found.record_bytes
+        first = rotation % found.count * found.record_bytes
         records = found.records[first : first + found.count * found.record_bytes]
         return data[:2] + found.head + records + found.tail, found.outcome
 
-    def keep(self, query: Query, data: bytes, response: bytes, outcome: str, turning: int = 1) -> None:
+    def put(self, query: Query, data: bytes, response: bytes, outcome: str, round_robin_count: int = 1) -> None:
         """Caches a response.
 
         Args:
@@ -57,16 +57,18 @@ class KeptAnswers:
             data: The query as received.
             response: The response. Truncated responses are skipped, because each rotation has different records.
             outcome: The label for the query counter.
-            turning: The number of equally sized round-robin records that directly follow the question.
+            round_robin_count: The number of equally sized round-robin records that directly follow the question.
         """
-        if len(data) > _MOST_QUERY_BYTES or message.is_truncated(response):
+        if len(data) > _MAX_QUERY_BYTES or message.is_truncated(response):
             return
-        if len(self._answers) >= _MOST_ANSWERS:
+        if len(self._answers) >= _MAX_ENTRIES:
             self._answers.clear()
-        if turning < 2:
+        if round_robin_count < 2:
             answer = _Answer(outcome, response[2:], b"", b"", 1, 0)
         else:
-            begin, size = message.first_record(query, response)
-            end = begin + turning * size
-            answer = _Answer(outcome, response[2:begin], 2 * response[begin:end], response[end:], turning, size)
+            start, size = message.first_record(query, response)
+            end = start + round_robin_count * size
+            answer = _Answer(
+                outcome, response[2:start], 2 * response[start:end], response[end:], round_robin_count, size
+            )
         self._answers[data[2:]] = answer

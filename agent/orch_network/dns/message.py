@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 TYPE_A, TYPE_PTR, TYPE_AAAA, TYPE_SRV, TYPE_OPT, TYPE_ANY = 1, 12, 28, 33, 41, 255
 CLASS_IN, CLASS_ANY = 1, 255
-NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
+NOERROR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 2, 3, 4, 5, 16
 MIN_UDP_BYTES = 512
 #: The advertised EDNS payload size, which avoids fragmentation on any path.
-OUR_UDP_BYTES = 1232
+EDNS_UDP_BYTES = 1232
 _MAX_UDP_BYTES = 65_507
 _MAX_MESSAGE_BYTES = 65_535
 _FLAG_QR, _FLAG_AA, _FLAG_TC, _FLAG_RD, _FLAG_RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
@@ -24,7 +24,7 @@ _HEX_DIGITS = frozenset("0123456789abcdef")
 _POINTER_TO_QUESTION = b"\xc0\x0c"
 
 
-class MalformedMessage(Exception):  # noqa: N818 - a reading's outcome, not a failure of ours
+class MalformedMessage(Exception):  # noqa: N818 - bad input is expected
     """The data is not a valid DNS query."""
 
 
@@ -154,7 +154,7 @@ def build_answer(query: Query, rcode: int, records: Records | None = None, *, li
     limit = query.udp_limit_bytes if limit_bytes is None else limit_bytes
     tail = b""
     if query.edns_version is not None:
-        tail = b"\0" + struct.pack(">HHBBHH", TYPE_OPT, OUR_UDP_BYTES, rcode >> 4, 0, 0, 0)
+        tail = b"\0" + struct.pack(">HHBBHH", TYPE_OPT, EDNS_UDP_BYTES, rcode >> 4, 0, 0, 0)
     parts: list[bytes] = []
     extra: list[bytes] = []
     truncated = False
@@ -190,16 +190,16 @@ def encode_record(name: bytes, kind: int, data: bytes, ttl_s: int) -> bytes:
     return name + _RECORD.pack(kind, CLASS_IN, ttl_s, len(data)) + data
 
 
-def encode_server(port: int, name: bytes) -> bytes:
+def encode_srv(port: int, name: bytes) -> bytes:
     """Encodes the data of an SRV record with priority and weight 0."""
     return struct.pack(">HHH", 0, 0, port) + name
 
 
 def first_record(query: Query, response: bytes) -> tuple[int, int]:
     """Returns the offset and size of the first record in a response from ``build_answer``."""
-    begin = 12 + len(query.question)
+    start = 12 + len(query.question)
     name = len(_POINTER_TO_QUESTION)
-    return begin, name + _RECORD.size + _RECORD.unpack_from(response, begin + name)[3]
+    return start, name + _RECORD.size + _RECORD.unpack_from(response, start + name)[3]
 
 
 def answers_query(data: bytes, query_id: int, question: bytes) -> bool:

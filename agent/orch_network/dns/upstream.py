@@ -4,7 +4,7 @@ Each query gets a new socket and a random ID, which makes responses hard to forg
 number of queries in flight is limited. Queries to the node's servers are sent from the host namespace.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH116, PTH123
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ class Upstream:
         self._servers = UpstreamServers(())
         self._in_flight: dict[str, int] = {}
         self._total = 0
-        self._look()
+        self._reload()
 
-    def _look(self) -> None:
+    def _reload(self) -> None:
         try:
             status = os.stat(self._path)
             stamp = (status.st_mtime_ns, status.st_ino)
@@ -73,7 +73,7 @@ class Upstream:
                 self._stamp = stamp
         except OSError:
             self._servers, self._stamp = UpstreamServers(()), None
-        self._loop.after(_REREAD_EVERY_S, self._look)
+        self._loop.after(_REREAD_EVERY_S, self._reload)
 
     @property
     def servers(self) -> tuple[str, ...]:
@@ -85,14 +85,21 @@ class Upstream:
         """The number of queries that are waiting for a response."""
         return self._total
 
-    def ask(
-        self, task_id: str, query: Query, data: bytes, reply: Reply, *, by_tcp: bool, own: UpstreamServers | None = None
+    def forward(
+        self,
+        task_id: str,
+        query: Query,
+        data: bytes,
+        reply: Reply,
+        *,
+        over_tcp: bool,
+        task_servers: UpstreamServers | None = None,
     ) -> None:
         """Forwards a query to the task's own servers if it has any, and otherwise to the node's.
 
         ``reply`` is called immediately if there are no servers or too many queries are in flight.
         """
-        servers = own or self._servers
+        servers = task_servers or self._servers
         if not servers.addresses:
             reply(None, "no_upstream")
             return
@@ -111,11 +118,11 @@ class Upstream:
                 del self._in_flight[task_id]
             reply(response, outcome)
 
-        _Exchange(self._loop, servers, self._port, query, data=data, reply=finished, by_tcp=by_tcp).start()
+        _Exchange(self._loop, servers, self._port, query, data=data, reply=finished, over_tcp=over_tcp).start()
 
 
 @dataclass(slots=True)
-class _Incoming:
+class _TcpBuffers:
     """The send and receive buffers of a TCP exchange."""
 
     outgoing: bytes
@@ -126,7 +133,15 @@ class _Exchange:
     """A forwarded query, which is sent to one server after another."""
 
     def __init__(
-        self, loop: Loop, servers: UpstreamServers, port: int, query: Query, *, data: bytes, reply: Reply, by_tcp: bool
+        self,
+        loop: Loop,
+        servers: UpstreamServers,
+        port: int,
+        query: Query,
+        *,
+        data: bytes,
+        reply: Reply,
+        over_tcp: bool,
     ) -> None:
         self._loop = loop
         self._servers = list(servers.addresses)
@@ -136,11 +151,11 @@ class _Exchange:
         self._id = int.from_bytes(os.urandom(2), "big")
         self._data = message.with_id(data, self._id)
         self._reply = reply
-        self._by_tcp = by_tcp
+        self._by_tcp = over_tcp
         self._fallback: bytes | None = None
         self._socket: socket.socket | None = None
         self._timer: Timer | None = None
-        self._tcp = _Incoming(b"", bytearray())
+        self._tcp = _TcpBuffers(b"", bytearray())
 
     def start(self) -> None:
         """Tries the next server, or gives up if none is left."""
@@ -158,7 +173,7 @@ class _Exchange:
             family = socket.AF_INET6 if ":" in server else socket.AF_INET
             self._socket = self._open_socket(family, kind | socket.SOCK_NONBLOCK)
             if self._by_tcp:
-                self._tcp = _Incoming(len(self._data).to_bytes(2, "big") + self._data, bytearray())
+                self._tcp = _TcpBuffers(len(self._data).to_bytes(2, "big") + self._data, bytearray())
                 self._socket.connect_ex((server, self._port))
                 self._loop.watch(self._socket.fileno(), self._on_tcp, WRITE)
             else:
@@ -187,7 +202,7 @@ class _Exchange:
             # Usually ECONNREFUSED.
             self.start()
             return
-        self._consider(data)
+        self._handle_response(data)
 
     def _on_tcp(self, events: int) -> None:
         assert self._socket is not None
@@ -209,13 +224,13 @@ class _Exchange:
         if len(received) >= 2 and len(received) >= 2 + int.from_bytes(received[:2], "big"):
             answer = bytes(received[2 : 2 + int.from_bytes(received[:2], "big")])
             if message.answers_query(answer, self._id, self._query.question):
-                self._consider(answer)
+                self._handle_response(answer)
             else:
                 self.start()  # only one response is read per connection
         elif not chunk:
             self.start()
 
-    def _consider(self, data: bytes) -> None:
+    def _handle_response(self, data: bytes) -> None:
         if not message.answers_query(data, self._id, self._query.question):
             return  # unrelated packet: keep waiting until the timeout
         if message.rcode_of(data) in (message.SERVFAIL, message.REFUSED, message.NOTIMP):

@@ -38,18 +38,19 @@ class SrvTarget(NamedTuple):
     addresses: Addresses
 
 
-def _all_of(found: Iterable[Addresses]) -> Addresses:
+def _merge(matches: Iterable[Addresses]) -> Addresses:
     """Merges address lists and removes duplicates."""
-    found = tuple(found)
+    matches = tuple(matches)
     return Addresses(
-        tuple(dict.fromkeys(address for each in found for address in each.ipv4)),
-        tuple(dict.fromkeys(address for each in found for address in each.ipv6)),
+        tuple(dict.fromkeys(address for entry in matches for address in entry.ipv4)),
+        tuple(dict.fromkeys(address for entry in matches for address in entry.ipv6)),
     )
 
 
-def _parsed(ipv4: str, ipv6: str, what: str) -> Addresses:
+def _parse_addresses(ipv4: str, ipv6: str, description: str) -> Addresses:
     return Addresses(
-        (parse_address(ipv4, what, IPV4),) if ipv4 else (), (parse_address(ipv6, what, IPV6),) if ipv6 else ()
+        (parse_address(ipv4, description, IPV4),) if ipv4 else (),
+        (parse_address(ipv6, description, IPV6),) if ipv6 else (),
     )
 
 
@@ -58,7 +59,6 @@ class Zone:
 
     def __init__(self, network_name: str) -> None:
         self._suffix = f".{network_name.lower()}"
-        self._network_name = network_name.lower()
         # name -> service ID -> addresses. If two services share an alias, the answer includes both.
         self._names: dict[str, dict[str, Addresses]] = {}
         self._owned: dict[str, tuple[tuple[str, ...], tuple[bytes, ...], tuple[str, ...]]] = {}
@@ -80,20 +80,20 @@ class Zone:
         reverse = service_reverse(service)
         for address, name in reverse.items():
             self._reverse.setdefault(address, {})[service.id] = f"{name}{self._suffix}"
-        for title in _titles(service):
-            self._services.setdefault(title, {})[service.id] = service
-        self._owned[service.id] = (tuple(names), tuple(reverse), _titles(service))
+        for service_name in _name_and_aliases(service):
+            self._services.setdefault(service_name, {})[service.id] = service
+        self._owned[service.id] = (tuple(names), tuple(reverse), _name_and_aliases(service))
 
     def remove(self, service_id: str) -> None:
         """Removes the records of a service, if any."""
         self.version += 1
         self._stack_ids.pop(service_id, None)
-        names, addresses, titles = self._owned.pop(service_id, ((), (), ()))
-        for title in titles:
-            named = self._services[title]
+        names, addresses, aliases = self._owned.pop(service_id, ((), (), ()))
+        for service_name in aliases:
+            named = self._services[service_name]
             del named[service_id]
             if not named:
-                del self._services[title]
+                del self._services[service_name]
         for name in names:
             owners = self._names[name]
             del owners[service_id]
@@ -111,32 +111,34 @@ class Zone:
 
     def belongs_to(self, name: str, stack_id: str) -> bool:
         """Returns whether a stack has the name. It has every ``SLOT.NAME`` of its services, even for empty slots."""
-        slot, _, title = name.partition(".")
+        slot, _, service_name = name.partition(".")
         return bool(
             self._find(self._names, name, stack_id)
-            or (slot.isdecimal() and self._find(self._services, title, stack_id))
+            or (slot.isdecimal() and self._find(self._services, service_name, stack_id))
         )
 
     def lookup(self, name: str, stack_id: str = "") -> Addresses | None:
         """Returns the addresses of a lower-case name, or None. ``stack_id`` limits the search to one stack."""
-        found = self._find(self._names, name, stack_id)
-        if not found:
+        matches = self._find(self._names, name, stack_id)
+        if not matches:
             return None
-        return found[0] if len(found) == 1 else _all_of(found)
+        return matches[0] if len(matches) == 1 else _merge(matches)
 
-    def servers(self, name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
+    def srv_targets(self, name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
         """Returns the targets of ``_PORT._PROTOCOL.SERVICE``, or None. ``stack_id`` limits the search to one stack."""
-        port, protocol, title = (*name.split(".", 2), "", "")[:3]
-        services = self._find(self._services, title, stack_id)
+        port, protocol, service_name = (*name.split(".", 2), "", "")[:3]
+        services = self._find(self._services, service_name, stack_id)
         if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
             SrvTarget(
-                number, f"{_task_name(each, service)}{self._suffix}", _parsed(each.address, each.address6, "endpoint")
+                number,
+                f"{_task_name(endpoint, service)}{self._suffix}",
+                _parse_addresses(endpoint.address, endpoint.address6, "endpoint"),
             )
             for service in services
             if (number := _port_number(service, port[1:], protocol[1:]))
-            for each in service.endpoints
+            for endpoint in service.endpoints
         )
 
     def reverse(self, address: bytes) -> tuple[str, ...]:
@@ -144,7 +146,7 @@ class Zone:
         return tuple(self._reverse.get(address, {}).values())
 
 
-def _titles(service: Service) -> tuple[str, ...]:
+def _name_and_aliases(service: Service) -> tuple[str, ...]:
     return tuple({name.lower() for name in (service.name, *service.aliases)})
 
 
@@ -154,8 +156,8 @@ def _port_number(service: Service, port: str, protocol: str) -> int:
         return 0
     if port.isascii() and port.isdecimal():
         return int(port) if len(port) <= 5 and int(port) < 65_536 else 0
-    wanted = (port, protocol)
-    return next((each.number for each in service.ports if (each.name.lower(), each.protocol) == wanted), 0)
+    key = (port, protocol)
+    return next((entry.number for entry in service.ports if (entry.name.lower(), entry.protocol) == key), 0)
 
 
 def _task_name(endpoint: Endpoint, service: Service) -> str:
@@ -166,18 +168,22 @@ def _task_name(endpoint: Endpoint, service: Service) -> str:
 
 def service_names(service: Service) -> dict[str, Addresses]:
     """Returns all names of a service, in lower case, with their addresses."""
-    endpoints = [(each, _parsed(each.address, each.address6, "endpoint")) for each in service.endpoints]
-    everyone = _all_of(addresses for _, addresses in endpoints)
-    front = _parsed(service.vip, service.vip6, "vip") if service.vip or service.vip6 else everyone
+    endpoints = [
+        (endpoint, _parse_addresses(endpoint.address, endpoint.address6, "endpoint")) for endpoint in service.endpoints
+    ]
+    all_endpoints = _merge(addresses for _, addresses in endpoints)
+    service_addresses = (
+        _parse_addresses(service.vip, service.vip6, "vip") if service.vip or service.vip6 else all_endpoints
+    )
     names: dict[str, Addresses] = {}
 
     def add(name: str, addresses: Addresses) -> None:
         lowered = name.lower()
-        names[lowered] = _all_of((names[lowered], addresses)) if lowered in names else addresses
+        names[lowered] = _merge((names[lowered], addresses)) if lowered in names else addresses
 
     for name in dict.fromkeys((service.name, *service.aliases)):
-        add(name, front)
-        add(f"tasks.{name}", everyone)
+        add(name, service_addresses)
+        add(f"tasks.{name}", all_endpoints)
         for endpoint, addresses in endpoints:
             if endpoint.slot:
                 add(f"{endpoint.slot}.{name}", addresses)
@@ -193,9 +199,9 @@ def service_names(service: Service) -> dict[str, Addresses]:
 def service_reverse(service: Service) -> dict[bytes, str]:
     """Returns the PTR name of each address of a service, without the network suffix."""
     reverse: dict[bytes, str] = {}
-    for each in service.endpoints:
-        name = _task_name(each, service)
-        for address in filter(None, (each.address, each.address6)):
+    for endpoint in service.endpoints:
+        name = _task_name(endpoint, service)
+        for address in filter(None, (endpoint.address, endpoint.address6)):
             reverse[parse_address(address, "endpoint")] = name
     for vip in filter(None, (service.vip, service.vip6)):
         reverse[parse_address(vip, "vip")] = service.name.lower()
@@ -209,20 +215,20 @@ def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
 
 def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:
     """Resolves a name for a task of a stack that is in ``zones``. Returns None if the name is unknown."""
-    found: Addresses | None = None
+    matches: Addresses | None = None
     scope = _scope(zones, name, stack_id)
     for zone in zones:
         addresses = zone.lookup(name, scope)
         if addresses is not None:
-            found = addresses if found is None else _all_of((found, addresses))
-    return found
+            matches = addresses if matches is None else _merge((matches, addresses))
+    return matches
 
 
-def servers(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
+def srv_targets(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
     """Returns the SRV targets that a task in ``zones`` can see, or None if the service is unknown."""
     scope = _scope(zones, name.split(".", 2)[-1], stack_id)
-    found = [each for zone in zones if (each := zone.servers(name, scope)) is not None]
-    return tuple(server for each in found for server in each) if found else None
+    matches = [each for zone in zones if (each := zone.srv_targets(name, scope)) is not None]
+    return tuple(target for entry in matches for target in entry) if matches else None
 
 
 def reverse(zones: Iterable[Zone], address: bytes) -> tuple[str, ...]:
@@ -230,9 +236,9 @@ def reverse(zones: Iterable[Zone], address: bytes) -> tuple[str, ...]:
     return tuple(name for zone in zones for name in zone.reverse(address))
 
 
-def rotated(addresses: Sequence[bytes], turn: int) -> Sequence[bytes]:
+def rotated(addresses: Sequence[bytes], rotation: int) -> Sequence[bytes]:
     """Returns the addresses rotated by ``rotation`` positions."""
     if len(addresses) < 2:
         return addresses
-    first = turn % len(addresses)
+    first = rotation % len(addresses)
     return (*addresses[first:], *addresses[:first])

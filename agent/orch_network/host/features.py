@@ -8,10 +8,10 @@ from orch_network.addresses import IPV4, IPV6, format_address
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import wireguard
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
-from orch_network.kernel.sublinks import has_master, knows_kind
+from orch_network.kernel.sublinks import has_master, supports_link_type
 
 _KINDS = ("ipvlan", "macvlan", "vlan")
-_OURS = ("lo", limits.UPLINK_PREFIX)
+_IGNORED_PREFIXES = ("lo", limits.UPLINK_PREFIX)
 _LINK_LOCAL = (b"\xa9\xfe", b"\xfe\x80")
 
 
@@ -23,12 +23,15 @@ def node_features() -> list[str]:
     """
     link = NetlinkSocket(NETLINK_ROUTE)
     try:
-        kinds = [kind for kind in _KINDS if knows_kind(link, kind)]
+        kinds = [kind for kind in _KINDS if supports_link_type(link, kind)]
         bodies = [body for body in link.dump(rt.list_links()) if not has_master(body)]
     finally:
         link.close()
     names = sorted(rt.read_link(body).name for body in bodies)
-    return kinds + [f"link:{name}" for name in names if not name.startswith(_OURS)][: limits.MAX_TOLD_LINKS]
+    return (
+        kinds
+        + [f"link:{name}" for name in names if not name.startswith(_IGNORED_PREFIXES)][: limits.MAX_REPORTED_LINKS]
+    )
 
 
 def can_encrypt() -> bool:
@@ -47,13 +50,13 @@ def addresses_by_link() -> dict[str, list[str]]:
     """
     link = NetlinkSocket(NETLINK_ROUTE)
     try:
-        names = {each.index: each.name for each in rt.links_by_name(link).values()}
+        names = {interface.index: interface.name for interface in rt.links_by_name(link).values()}
         found = [rt.read_address(body) for family in (IPV4, IPV6) for body in link.dump(rt.list_addresses(family))]
     finally:
         link.close()
     result: dict[str, list[str]] = {}
     for index, address, _ in found:
         name = names.get(index, "")
-        if name and not name.startswith(_OURS) and not address.startswith(_LINK_LOCAL):
+        if name and not name.startswith(_IGNORED_PREFIXES) and not address.startswith(_LINK_LOCAL):
             result.setdefault(name, []).append(format_address(address))
     return result

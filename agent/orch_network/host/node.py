@@ -1,6 +1,6 @@
 """Manages the host namespace: uplinks to the routers, published ports and masquerading."""
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH123
 
 from __future__ import annotations
@@ -11,21 +11,20 @@ from collections.abc import Collection, Iterable, Mapping
 
 from orch_kernel import KernelError
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of, parse_address
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of, parse_address, short_digest
 from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
-from orch_network.datapath.digest import short_digest
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import NODE_PUBLISHED, NODE_PUBLISHED_AT, Ruleset, node_ruleset, port_words
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
 from orch_network.errors import NetworkLimitExceeded
-from orch_network.host.port_reservations import PortClaims
+from orch_network.host.port_reservations import PortReservations
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.nftables import HOOK_FORWARD, Chain, Nftables
 from orch_network.protocol import PublishedPort
-from orch_network.proxy.desired import is_the_proxys
+from orch_network.proxy.config import is_fully_proxied
 
 _FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
 _LOOPBACK6 = bytes(15) + b"\1"
@@ -56,9 +55,9 @@ class NodeTable:
         self._nftables = nftables
         self._family = nftables.family
         self._ruleset: Ruleset = node_ruleset(self._family)
-        self._elements: dict[str, dict[bytes, bytes]] = _nothing_published()
+        self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
 
-    def _place(self, port: PublishedPort) -> tuple[str, bytes] | None:
+    def _map_key(self, port: PublishedPort) -> tuple[str, bytes] | None:
         """Returns the map and key for a port, or None if it is published only in the other family."""
         words = port_words(port.protocol, port.published)
         if not port.host_ip:
@@ -68,42 +67,42 @@ class NodeTable:
             return None
         return (NODE_PUBLISHED, words) if address == self._family.any_address else (NODE_PUBLISHED_AT, address + words)
 
-    def _wanted(self, port: PublishedPort, router: Router) -> dict[str, dict[bytes, bytes]]:
+    def _port_elements(self, port: PublishedPort, router: Router) -> dict[str, dict[bytes, bytes]]:
         """Returns a port's map element, unless its network lacks this family or the proxy handles the port."""
-        place = self._place(port)
-        if port.proxy_protocol or place is None or self._family not in router.families:
+        map_key = self._map_key(port)
+        if port.proxy_protocol or map_key is None or self._family not in router.families:
             return {}
-        return {place[0]: {place[1]: router.uplink.router_address(self._family)}}
+        return {map_key[0]: {map_key[1]: router.uplink.router_address(self._family)}}
 
     def publish(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
         """Replaces all published ports."""
-        before, self._elements = self._elements, _nothing_published()
-        self.expect(ports, routers)
+        before, self._elements = self._elements, _empty_maps()
+        self.add_desired(ports, routers)
         self._change(before, self._elements)
 
-    def publish_one(self, port: PublishedPort, router: Router) -> None:
+    def publish_port(self, port: PublishedPort, router: Router) -> None:
         """Adds or replaces a published port."""
-        changes = self._wanted(port, router)
+        changes = self._port_elements(port, router)
         if not changes:
-            self.unpublish_one(port)  # the port's previous network may have had this family
-        for set_name, wanted in changes.items():
+            self.unpublish_port(port)  # the port's previous network may have had this family
+        for set_name, desired in changes.items():
             elements = self._elements[set_name]
-            before = {key: elements[key] for key in wanted if key in elements}
-            elements.update(wanted)
-            self._change({set_name: before}, {set_name: wanted})
+            before = {key: elements[key] for key in desired if key in elements}
+            elements.update(desired)
+            self._change({set_name: before}, {set_name: desired})
 
-    def unpublish_one(self, port: PublishedPort) -> None:
+    def unpublish_port(self, port: PublishedPort) -> None:
         """Removes a published port."""
-        set_name, key = self._place(port) or (NODE_PUBLISHED, b"")
+        set_name, key = self._map_key(port) or (NODE_PUBLISHED, b"")
         data = self._elements[set_name].pop(key, None)
         if data is not None:
             self._change({set_name: {key: data}}, {set_name: {}})
 
-    def expect(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+    def add_desired(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
         """Adds ports to the desired state. The next ``repair`` applies them."""
         for port in ports:
-            for set_name, wanted in self._wanted(port, routers[port.network_id]).items():
-                self._elements[set_name].update(wanted)
+            for set_name, desired in self._port_elements(port, routers[port.network_id]).items():
+                self._elements[set_name].update(desired)
 
     def _change(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
         batch = self._nftables.batch("publish ports")
@@ -116,12 +115,12 @@ class NodeTable:
 
     def repair(self) -> list[tuple[str, str]]:
         """Repairs the table. Returns the repairs as (kind, detail)."""
-        found = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
-        found += [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
-        if found:
+        repairs = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
+        repairs += [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
+        if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
-            conntrack.forget_untranslated(self._nftables.netlink, self._family, self._needs_translation)
-        return found
+            conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
+        return repairs
 
     def _needs_translation(self, flow: conntrack.Direction) -> bool:
         port = flow.protocol.ljust(4, b"\0") + flow.destination_port.ljust(4, b"\0")
@@ -132,11 +131,11 @@ class NodeTable:
         )
 
 
-def _nothing_published() -> dict[str, dict[bytes, bytes]]:
+def _empty_maps() -> dict[str, dict[bytes, bytes]]:
     return {NODE_PUBLISHED: {}, NODE_PUBLISHED_AT: {}}
 
 
-class NodeSide:
+class HostNetwork:
     """The uplinks and ``orch`` tables in the namespace where the process was started.
 
     IPv6 is set up when the first network needs it.
@@ -146,7 +145,7 @@ class NodeSide:
         self._link = NetlinkSocket(NETLINK_ROUTE)
         self._nftables = Nftables()
         self._tables = {IPV4: NodeTable(self._nftables)}
-        self.claims = PortClaims()
+        self.reservations = PortReservations()
 
     def close(self) -> None:
         """Closes the sockets."""
@@ -172,26 +171,26 @@ class NodeSide:
         self._configure(router, self._index(router.link_name))
 
     def _add_ipv6(self) -> None:
-        self._tables[IPV6] = NodeTable(self._nftables.of(IPV6))
-        self._nftables.distrust()
+        self._tables[IPV6] = NodeTable(self._nftables.for_family(IPV6))
+        self._nftables.invalidate()
 
-    def carry(self, router: Router, carrier: NetlinkSocket | None = None) -> None:
+    def create_vxlan(self, router: Router, vxlan_netlink: NetlinkSocket | None = None) -> None:
         """Creates or replaces a router's VXLAN device.
 
-        Its UDP socket is in the namespace of ``carrier``, or by default in the host namespace.
+        Its UDP socket is in the namespace of ``vxlan_netlink``, or by default in the host namespace.
         """
-        wanted = router.overlay.wanted
-        if wanted is None:
+        desired = router.overlay.desired
+        if desired is None:
             return
-        router.leave_overlay()
-        mac = mac_of(wanted.local)
-        request = vxlan.create(limits.OVERLAY_LINK, wanted, mac, router.network.mtu, router.fd)
-        (carrier or self._link).execute([request])
+        router.delete_vxlan()
+        mac = mac_of(desired.local)
+        request = vxlan.create(limits.OVERLAY_LINK, desired, mac, router.network.mtu, router.fd)
+        (vxlan_netlink or self._link).execute([request])
 
-    def forget_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: bytes) -> None:
+    def flush_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: bytes) -> None:
         """Deletes the host's conntrack entries for flushed router flows that used the uplink."""
         if directions:
-            conntrack.forget_opposites(self._nftables.netlink, family, directions, uplink)
+            conntrack.flush_uplink_flows(self._nftables.netlink, family, directions, uplink)
 
     def disconnect(self, link_name: str) -> None:
         """Removes an uplink if it exists."""
@@ -219,102 +218,104 @@ class NodeSide:
 
     def repair_uplinks(self, routers: Iterable[Router]) -> list[tuple[str, str]]:
         """Repairs the uplinks of all routers. Returns the repairs as (kind, detail)."""
-        found: list[tuple[str, str]] = []
+        repairs: list[tuple[str, str]] = []
         if netns.read_sysctl("ipv4/ip_forward") != "1":
             netns.write_sysctl("ipv4/ip_forward", "1")
-            found.append(("node-sysctl", "net.ipv4.ip_forward was off"))
+            repairs.append(("node-sysctl", "net.ipv4.ip_forward was off"))
         if IPV6 in self._tables and forward_ipv6():
-            found.append(("node-sysctl", "net.ipv6.conf.all.forwarding was off"))
-        found += [("node-sysctl", f"{name} was too short") for name in raise_timeouts()]
+            repairs.append(("node-sysctl", "net.ipv6.conf.all.forwarding was off"))
+        repairs += [("node-sysctl", f"{name} was too short") for name in raise_timeouts()]
         links = rt.links_by_name(self._link)
-        present = self._read_entries()
-        wanted = {router.link_name: router for router in routers}
+        current = self._read_entries()
+        desired = {router.link_name: router for router in routers}
         for name in links:
-            if name.startswith(limits.UPLINK_PREFIX) and name not in wanted:
+            if name.startswith(limits.UPLINK_PREFIX) and name not in desired:
                 self.disconnect(name)
-                found.append(("stale-uplink", f"link {name} belongs to no network"))
-        for name, router in wanted.items():
+                repairs.append(("stale-uplink", f"link {name} belongs to no network"))
+        for name, router in desired.items():
             link = links.get(name)
             if link is None:
                 self.connect(router)
-                found.append(("uplink", f"uplink {name} of network {router.network.name} was missing"))
+                repairs.append(("uplink", f"uplink {name} of network {router.network.name} was missing"))
                 continue
             sysctls_differ = any(netns.read_sysctl(key) != value for key, value in _uplink_sysctls(router).items())
             entries: set[object] = {(link.index, *address) for address in _uplink_addresses(router)}
             entries |= {*_uplink_neighbours(router, link.index), *_uplink_routes(router, link.index)}
-            if not (link.is_up and link.mtu == router.network.mtu and entries <= present) or sysctls_differ:
+            if not (link.is_up and link.mtu == router.network.mtu and entries <= current) or sysctls_differ:
                 self._configure(router, link.index)
-                found.append(("uplink", f"uplink {name} of network {router.network.name} differed"))
-        return found
+                repairs.append(("uplink", f"uplink {name} of network {router.network.name} differed"))
+        return repairs
 
     def _read_entries(self) -> set[object]:
         """Returns the host's addresses, IPv6 neighbours and IPv6 routes."""
         link, dump = self._link, self._link.dump
-        found: set[object] = {
+        repairs: set[object] = {
             rt.read_address(body) for family in self._tables for body in dump(rt.list_addresses(family))
         }
         if IPV6 in self._tables:
-            found |= {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(IPV6))}
-            found |= {rt.read_route(body) for body in link.dump(rt.list_routes(IPV6))}
-        return found
+            repairs |= {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(IPV6))}
+            repairs |= {rt.read_route(body) for body in link.dump(rt.list_routes(IPV6))}
+        return repairs
 
     # ---- published ports -------------------------------------------------------------------------------------------
     def publish(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
         """Replaces all published ports."""
-        free = self._claim(ports, routers)
+        free = self._reserve(ports, routers)
         for table in self._tables.values():
             table.publish(free, routers)
 
-    def publish_one(self, port: PublishedPort, router: Router) -> None:
+    def publish_port(self, port: PublishedPort, router: Router) -> None:
         """Adds or replaces a published port."""
-        if not is_the_proxys(port, router.families) and not self.claims.take(port.key, router.families):
+        if not is_fully_proxied(port, router.families) and not self.reservations.reserve(port.key, router.families):
             return
         for table in self._tables.values():
-            table.publish_one(port, router)
+            table.publish_port(port, router)
 
-    def unpublish_one(self, port: PublishedPort) -> None:
+    def unpublish_port(self, port: PublishedPort) -> None:
         """Removes a published port."""
         for table in self._tables.values():
-            table.unpublish_one(port)
-        self.claims.release(port.key)
+            table.unpublish_port(port)
+        self.reservations.release(port.key)
 
-    def expect(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
+    def add_desired(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
         """Restores the desired ports after a restart. The next ``repair_table`` applies them."""
         if any(router.has_ipv6 for router in routers.values()):
             self._add_ipv6()
-        free = self._claim(ports, routers)
+        free = self._reserve(ports, routers)
         for table in self._tables.values():
-            table.expect(free, routers)
+            table.add_desired(free, routers)
 
-    def _claim(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> list[PublishedPort]:
+    def _reserve(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> list[PublishedPort]:
         """Reserves ports and returns those that were available. The proxy reserves its own by listening."""
-        kernels = [port for port in ports if not is_the_proxys(port, routers[port.network_id].families)]
-        self.claims.keep(port.key for port in kernels)
-        return [port for port in kernels if self.claims.take(port.key, routers[port.network_id].families)]
+        nat_ports = [port for port in ports if not is_fully_proxied(port, routers[port.network_id].families)]
+        self.reservations.retain(port.key for port in nat_ports)
+        return [port for port in nat_ports if self.reservations.reserve(port.key, routers[port.network_id].families)]
 
-    def claim_again(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> list[tuple[str, str]]:
+    def retry_reservations(
+        self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]
+    ) -> list[tuple[str, str]]:
         """Publishes ports that a host program has released, and reserves ports that the proxy has released."""
-        found: list[tuple[str, str]] = []
+        repairs: list[tuple[str, str]] = []
         for port in ports:
             router = routers[port.network_id]
-            if is_the_proxys(port, router.families):
+            if is_fully_proxied(port, router.families):
                 continue
-            was_refused = port.key in self.claims.refused
-            if self.claims.take(port.key, router.families) and was_refused:
-                self.publish_one(port, router)
-                found.append(("taken-port", f"port {port.published}/{port.protocol} became free and was published"))
-        return found
+            had_conflict = port.key in self.reservations.conflicts
+            if self.reservations.reserve(port.key, router.families) and had_conflict:
+                self.publish_port(port, router)
+                repairs.append(("taken-port", f"port {port.published}/{port.protocol} became free and was published"))
+        return repairs
 
     def repair_table(self) -> list[tuple[str, str]]:
         """Repairs the node's tables. Returns the repairs as (kind, detail)."""
-        if self._nftables.is_as_left():
+        if self._nftables.is_in_sync():
             return []
-        with self._nftables.examined():
+        with self._nftables.full_repair():
             return [repair for table in self._tables.values() for repair in table.repair()]
 
     def remove_table(self) -> None:
         """Removes the ``orch`` tables, including the operator's chains."""
-        for nftables in (self._nftables, self._nftables.of(IPV6)):
+        for nftables in (self._nftables, self._nftables.for_family(IPV6)):
             if limits.TABLE in nftables.tables():
                 batch = nftables.batch("remove the node's table")
                 batch.delete_table(limits.TABLE)
@@ -326,8 +327,8 @@ class NodeSide:
 
     # ---- other firewalls -------------------------------------------------------------------------------------------
     def _chains(self) -> Iterable[tuple[int, str, Chain, int]]:
-        found = (self._nftables.of(family).all_chains() for family in self._tables)
-        return dict.fromkeys(chain for chains in found for chain in chains)
+        repairs = (self._nftables.for_family(family).all_chains() for family in self._tables)
+        return dict.fromkeys(chain for chains in repairs for chain in chains)
 
     def forward_warnings(self) -> list[str]:
         """Returns warnings about firewalls that may drop forwarded packets, which orch cannot override."""
@@ -352,14 +353,14 @@ class NodeSide:
 
 def _uplink_sysctls(router: Router) -> dict[str, str]:
     name = router.link_name
-    wanted = {
+    desired = {
         # Routes the node's connections to 127.0.0.1:PORT to the router. The input chain blocks the reverse direction.
         f"ipv4/conf/{name}/route_localnet": "1",
         f"ipv4/conf/{name}/rp_filter": "0",
     }
     if router.has_ipv6:
-        wanted |= {f"ipv6/conf/{name}/disable_ipv6": "0", f"ipv6/conf/{name}/accept_ra": "0"}
-    return wanted
+        desired |= {f"ipv6/conf/{name}/disable_ipv6": "0", f"ipv6/conf/{name}/accept_ra": "0"}
+    return desired
 
 
 def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
@@ -369,14 +370,14 @@ def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
 
 def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
     """Returns the router's static IPv6 neighbour entry, which replaces neighbour discovery."""
-    wanted = rt.Neighbour(index, router.uplink.router_address(IPV6), router.uplink.router_mac)
-    return [wanted] if router.has_ipv6 else []
+    desired = rt.Neighbour(index, router.uplink.router_address(IPV6), router.uplink.router_mac)
+    return [desired] if router.has_ipv6 else []
 
 
 def _uplink_routes(router: Router, index: int) -> list[rt.Route]:
     """Returns a local route for ::1 on the uplink, so that [::1]:PORT works. IPv6 has no route_localnet."""
-    wanted = rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL)
-    return [wanted] if router.has_ipv6 else []
+    desired = rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL)
+    return [desired] if router.has_ipv6 else []
 
 
 def forward_ipv6() -> bool:

@@ -4,7 +4,7 @@ NAT redirects a published port even if a program listens on it, so publishing po
 therefore published only after a socket has been bound to it. That socket also keeps other programs off the port.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH115, PTH123, PTH208
 
 from __future__ import annotations
@@ -22,69 +22,69 @@ PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING = "0A"
 #: Identifies the proxy's command line. Its listeners do not count as conflicts.
-_OURS = b"orch_network.proxy.main"
+_PROXY_MODULE = b"orch_network.proxy.main"
 
 
-class PortClaims:
+class PortReservations:
     """The sockets that reserve published ports, and the ports that could not be reserved."""
 
     def __init__(self) -> None:
-        self._held: dict[PortKey, list[socket.socket]] = {}
+        self._sockets: dict[PortKey, list[socket.socket]] = {}
         #: Ports that are in use on the host, each with a description of the program.
-        self.refused: dict[PortKey, str] = {}
+        self.conflicts: dict[PortKey, str] = {}
 
-    def take(self, key: PortKey, families: Collection[Family]) -> bool:
+    def reserve(self, key: PortKey, families: Collection[Family]) -> bool:
         """Reserves a port unless it is already reserved. Returns False if a host program is using it."""
-        held = self._held.get(key)
+        held = self._sockets.get(key)
         if held is not None:
-            if key[0] or {each.family for each in held} == {each.number for each in families}:
+            if key[0] or {sock.family for sock in held} == {family.number for family in families}:
                 return True
             # The port moved to a network with different families. The proxy may need the one that is released.
             self.release(key)
         holder = ""
         try:
-            self._held[key] = bind_everywhere(key, families)
+            self._sockets[key] = bind_port(key, families)
         except OSError as failure:
             # Other errors, such as a non-local address or too many open files, are not conflicts.
             if failure.errno == errno.EADDRINUSE:
-                holder = self.refused.get(key) or holder_of(key[1], key[2])
+                holder = self.conflicts.get(key) or find_port_owner(key[1], key[2])
         if holder:
-            self.refused[key] = holder
+            self.conflicts[key] = holder
         else:
-            self.refused.pop(key, None)
+            self.conflicts.pop(key, None)
         return not holder
 
-    def try_out(self, key: PortKey) -> str:
+    def probe(self, key: PortKey) -> str:
         """Returns the program that uses a port, or "" if the port is free or already published.
 
         Raises:
             OSError: The node does not have the address.
         """
-        if any(held[1:] == key[1:] for held in self._held):
+        if any(held[1:] == key[1:] for held in self._sockets):
             return ""
         try:
-            sockets = bind_everywhere(key, [IPV4])
+            sockets = bind_port(key, [IPV4])
         except OSError as failure:
             if failure.errno == errno.EADDRINUSE:
-                return holder_of(key[1], key[2])
+                return find_port_owner(key[1], key[2])
             raise
-        for each in sockets:
-            each.close()
+        for sock in sockets:
+            sock.close()
         return ""
 
     def release(self, key: PortKey) -> None:
         """Releases a port."""
-        self.refused.pop(key, None)
-        for held in self._held.pop(key, ()):
+        self.conflicts.pop(key, None)
+        for held in self._sockets.pop(key, ()):
             held.close()
 
-    def keep(self, keys: Iterable[PortKey]) -> None:
+    def retain(self, keys: Iterable[PortKey]) -> None:
         """Releases all ports except the given ones."""
-        for key in {*self._held, *self.refused} - set(keys):
+        for key in {*self._sockets, *self.conflicts} - set(keys):
             self.release(key)
 
 
-def bind_everywhere(key: PortKey, families: Collection[Family]) -> list[socket.socket]:
+def bind_port(key: PortKey, families: Collection[Family]) -> list[socket.socket]:
     """Binds a TCP or UDP port on its host address, or on the wildcard address of each family.
 
     Returns no sockets for other protocols.
@@ -103,8 +103,8 @@ def bind_everywhere(key: PortKey, families: Collection[Family]) -> list[socket.s
             bound.append(socket.socket(family.number, _KINDS[protocol]))
             _bind(bound[-1], host, number)
     except OSError:
-        for each in bound:
-            each.close()
+        for sock in bound:
+            sock.close()
         raise
     return bound
 
@@ -119,13 +119,13 @@ def _bind(sock: socket.socket, host: str, number: int) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
 
-def holder_of(protocol: str, number: int) -> str:
+def find_port_owner(protocol: str, number: int) -> str:
     """Describes the program that uses a port, as in "nginx (pid 812)". Returns "" if it is part of orch."""
     inodes = set(_sockets_at(protocol, number))
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process may have exited
             if not inodes.isdisjoint(_open_files(pid)):
-                return _name_of(pid)
+                return _describe_process(pid)
     return "an unknown program"
 
 
@@ -148,11 +148,11 @@ def _sockets_at(protocol: str, number: int) -> Iterable[str]:
                 yield f"socket:[{words[9]}]"
 
 
-def _name_of(pid: str) -> str:
+def _describe_process(pid: str) -> str:
     if int(pid) == os.getpid():
         return ""
     with open(f"/proc/{pid}/cmdline", "rb") as file:
-        if _OURS in file.read():
+        if _PROXY_MODULE in file.read():
             return ""
     with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
         return f"{file.read().strip()} (pid {pid})"

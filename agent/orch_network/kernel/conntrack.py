@@ -57,7 +57,7 @@ class Direction:
 
 
 @dataclass(slots=True)
-class Forgotten:
+class FlushResult:
     """The number of entries that ``flush_flows`` deleted, and the flows of released addresses among them."""
 
     count: int = 0
@@ -73,17 +73,17 @@ def _list(netlink: NetlinkSocket, family: Family) -> list[bytes]:
 def tracked_addresses(netlink: NetlinkSocket, family: Family) -> set[bytes]:
     """Returns the client and server addresses of all tracked flows."""
     entries = (parse_attributes(body, 4) for body in _list(netlink, family))
-    return {Direction.read(entry.get(each, b""), family).source for entry in entries for each in _DIRECTIONS}
+    return {Direction.read(entry.get(kind, b""), family).source for entry in entries for kind in _DIRECTIONS}
 
 
-def forget_flows(
+def flush_flows(
     netlink: NetlinkSocket,
     family: Family,
     backends: Collection[bytes],
-    gone: Collection[bytes],
+    removed: Collection[bytes],
     *,
     spare_unanswered: bool = False,
-) -> Forgotten:
+) -> FlushResult:
     """Deletes the entries of stale flows, so that their next packet is balanced again.
 
     Args:
@@ -91,37 +91,37 @@ def forget_flows(
         family: The address family.
         backends: Running tasks that were removed from the load balancer. Established connections continue. UDP flows,
             which never close, and unanswered flows move to another backend.
-        gone: Addresses that no task has any more. A connected client gets a reset from another backend on its next
+        removed: Addresses that no task has any more. A connected client gets a reset from another backend on its next
             packet instead of waiting 15 minutes for a timeout.
         spare_unanswered: Whether to keep UDP flows that are waiting for a reply, which would otherwise be lost.
     """
     header = struct.pack(">BBH", family.number, 0, 0)
-    wanted = tuple({*backends, *gone})
-    found = Forgotten()
-    doomed: list[Request] = []
+    addresses = tuple({*backends, *removed})
+    result = FlushResult()
+    deletions: list[Request] = []
     for body in _list(netlink, family):
         # Parsing is slow, and most entries are unrelated.
-        if not any(address in body for address in wanted):
+        if not any(address in body for address in addresses):
             continue
         entry = parse_attributes(body, 4)
-        there, back = (Direction.read(entry.get(each, b""), family) for each in _DIRECTIONS)
-        is_gone = back.source in gone or there.source in gone
+        original, reply = (Direction.read(entry.get(kind, b""), family) for kind in _DIRECTIONS)
+        is_gone = reply.source in removed or original.source in removed
         answered = int.from_bytes(entry.get(_STATUS, b""), "big") & _SEEN_REPLY
         # A flow that is addressed directly to the backend, by a task or another node, cannot be rebalanced.
-        is_balanced = back.source in backends and there.destination != back.source
-        if is_gone or (is_balanced and (there.protocol == _UDP or not answered)):
-            if spare_unanswered and answered and not is_gone and _waits_for_answer(entry):
-                found.spared += 1
+        is_balanced = reply.source in backends and original.destination != reply.source
+        if is_gone or (is_balanced and (original.protocol == _UDP or not answered)):
+            if spare_unanswered and answered and not is_gone and _awaits_reply(entry):
+                result.spared += 1
                 continue
-            doomed.append(_deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b"")))
+            deletions.append(_deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b"")))
         if is_gone:
-            found.directions += (there, back)
-    netlink.execute(doomed)
-    found.count = len(doomed)
-    return found
+            result.directions += (original, reply)
+    netlink.execute(deletions)
+    result.count = len(deletions)
+    return result
 
 
-def forget_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
+def flush_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
     """Deletes the entries without NAT and without a reply whose original direction ``matches``."""
     header = struct.pack(">BBH", family.number, 0, 0)
     entries = (parse_attributes(body, 4) for body in _list(netlink, family))
@@ -135,16 +135,18 @@ def forget_untranslated(netlink: NetlinkSocket, family: Family, matches: Callabl
     )
 
 
-def _waits_for_answer(entry: dict[int, bytes]) -> bool:
+def _awaits_reply(entry: dict[int, bytes]) -> bool:
     """Returns whether the kernel has counted fewer reply packets than request packets."""
-    there, back = (
-        int.from_bytes(parse_attributes(entry.get(each, b"")).get(_PACKETS, b""), "big")
-        for each in (_COUNTERS_ORIG, _COUNTERS_REPLY)
+    original, reply = (
+        int.from_bytes(parse_attributes(entry.get(kind, b"")).get(_PACKETS, b""), "big")
+        for kind in (_COUNTERS_ORIG, _COUNTERS_REPLY)
     )
-    return there > back
+    return original > reply
 
 
-def forget_opposites(netlink: NetlinkSocket, family: Family, directions: Collection[Direction], through: bytes) -> None:
+def flush_uplink_flows(
+    netlink: NetlinkSocket, family: Family, directions: Collection[Direction], through: bytes
+) -> None:
     """Deletes the entries of the same flows in the namespace at the other end of an uplink.
 
     ``through`` is the router's uplink address. Reversing a tuple that is addressed to it identifies the host's entry,
@@ -153,9 +155,9 @@ def forget_opposites(netlink: NetlinkSocket, family: Family, directions: Collect
     header = struct.pack(">BBH", family.number, 0, 0)
     netlink.execute(
         [
-            _deletion(header, nested(_TUPLE_ORIG, each.opposite(family)))
-            for each in directions
-            if each.destination == through and each.source_port
+            _deletion(header, nested(_TUPLE_ORIG, direction.opposite(family)))
+            for direction in directions
+            if direction.destination == through and direction.source_port
         ]
     )
 

@@ -88,7 +88,7 @@ class Request:
     """One message to the kernel."""
 
     #: A description for error messages.
-    what: str
+    description: str
     #: nlmsg_type.
     kind: int
     #: nlmsg_flags without REQUEST and ACK.
@@ -132,27 +132,27 @@ class NetlinkSocket:
             chunk = requests[start : start + _REQUESTS_PER_SEND]
             framed = [self.frame(request) for request in chunk]
             pending = {sequence: request for (sequence, _), request in zip(framed, chunk, strict=True)}
-            self.send(b"".join(data for _, data in framed), chunk[0].what)
+            self.send(b"".join(data for _, data in framed), chunk[0].description)
             while pending:
-                for sequence, number, detail in self.read_acknowledgements(next(iter(pending.values())).what):
+                for sequence, number, detail in self.read_acknowledgements(next(iter(pending.values())).description):
                     request = pending.pop(sequence, None)
                     if request is not None and number and number not in request.tolerated and failure is None:
-                        failure = KernelError(request.what, number, reason=detail)
+                        failure = KernelError(request.description, number, reason=detail)
         if failure is not None:
             raise failure
 
-    def send(self, data: bytes, what: str) -> None:
+    def send(self, data: bytes, description: str) -> None:
         """Sends encoded messages to the kernel."""
         try:
             self._socket.send(data)
         except OSError as failure:
-            raise KernelError(what, failure.errno or errno.EIO) from failure
+            raise KernelError(description, failure.errno or errno.EIO) from failure
 
-    def read_acknowledgements(self, what: str) -> list[tuple[int, int, str]]:
+    def read_acknowledgements(self, description: str) -> list[tuple[int, int, str]]:
         """Returns the acknowledgements in one datagram as (sequence, errno or 0, extended message)."""
         return [
             (sequence, *_acknowledgement(flags, body))
-            for kind, flags, sequence, body in self._receive(what)
+            for kind, flags, sequence, body in self._receive(description)
             if kind == _NLMSG_ERROR
         ]
 
@@ -164,13 +164,13 @@ class NetlinkSocket:
         except OSError:
             return
 
-    def _receive(self, what: str) -> list[tuple[int, int, int, bytes]]:
+    def _receive(self, description: str) -> list[tuple[int, int, int, bytes]]:
         try:
             size = self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
         except BlockingIOError as failure:
-            raise KernelError(what, errno.ENODATA, reason="the kernel did not respond") from failure
+            raise KernelError(description, errno.ENODATA, reason="the kernel did not respond") from failure
         except OSError as failure:
-            raise KernelError(what, failure.errno or errno.EIO) from failure
+            raise KernelError(description, failure.errno or errno.EIO) from failure
         messages = []
         offset = 0
         while offset + 16 <= size:
@@ -181,18 +181,18 @@ class NetlinkSocket:
             offset += (length + 3) & ~3
         return messages
 
-    def ask(self, request: Request) -> list[bytes]:
+    def query(self, request: Request) -> list[bytes]:
         """Sends a request whose response fits into one datagram, and returns the message bodies."""
-        wanted, data = self.frame(request, acknowledge=False)
-        self.send(data, request.what)
-        found = []
-        for kind, flags, sequence, body in self._receive(request.what):
-            if sequence == wanted and kind == _NLMSG_ERROR:
+        request_sequence, data = self.frame(request, acknowledge=False)
+        self.send(data, request.description)
+        bodies = []
+        for kind, flags, sequence, body in self._receive(request.description):
+            if sequence == request_sequence and kind == _NLMSG_ERROR:
                 number, detail = _acknowledgement(flags, body)
-                raise KernelError(request.what, number, reason=detail)
-            if sequence == wanted:
-                found.append(body)
-        return found
+                raise KernelError(request.description, number, reason=detail)
+            if sequence == request_sequence:
+                bodies.append(body)
+        return bodies
 
     def dump(self, request: Request) -> list[bytes]:
         """Returns the message bodies of a dump. Retries if the table changes during the dump."""
@@ -200,18 +200,21 @@ class NetlinkSocket:
             bodies, interrupted = self._dump_once(request)
             if not interrupted:
                 return bodies
-        raise KernelError(request.what, errno.EINTR, reason=f"the table changed during each of {_DUMP_TRIES} dumps")
+        raise KernelError(
+            request.description, errno.EINTR, reason=f"the table changed during each of {_DUMP_TRIES} dumps"
+        )
 
     def _dump_once(self, request: Request) -> tuple[list[bytes], bool]:
-        wanted, data = self.frame(
-            Request(request.what, request.kind, request.flags | NLM_F_ROOT_MATCH, request.body), acknowledge=False
+        request_sequence, data = self.frame(
+            Request(request.description, request.kind, request.flags | NLM_F_ROOT_MATCH, request.body),
+            acknowledge=False,
         )
-        self.send(data, request.what)
+        self.send(data, request.description)
         bodies: list[bytes] = []
         interrupted = False
         while True:
-            for kind, flags, sequence, body in self._receive(request.what):
-                if sequence != wanted:
+            for kind, flags, sequence, body in self._receive(request.description):
+                if sequence != request_sequence:
                     continue
                 interrupted = interrupted or bool(flags & _NLM_F_DUMP_INTR)
                 if kind == _NLMSG_DONE:
@@ -220,7 +223,7 @@ class NetlinkSocket:
                     number, detail = _acknowledgement(flags, body)
                     if number in request.tolerated or number == 0:
                         return bodies, interrupted
-                    raise KernelError(request.what, number, reason=detail)
+                    raise KernelError(request.description, number, reason=detail)
                 bodies.append(body)
 
 

@@ -4,7 +4,7 @@ Use this module only in a single-threaded process. Entering a namespace affects 
 the namespace where they were opened.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH108, PTH116, PTH123
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def namespace_of_socket(sock: socket.socket) -> int:
         raise KernelError("ioctl(SIOCGSKNS)", failure.errno or errno.EIO) from failure
 
 
-def keep(namespace_fd: int, path: str) -> None:
+def pin(namespace_fd: int, path: str) -> None:
     """Bind-mounts a namespace at ``path``, so that it outlives this process."""
     os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o444))
     mounts.mount(f"/proc/self/fd/{namespace_fd}", path, "", mounts.MS_BIND)

@@ -115,13 +115,13 @@ def _body(family: int, *attributes: bytes) -> bytes:
 class NftBatch:
     """A list of changes that the kernel applies atomically."""
 
-    def __init__(self, what: str, family: Family = IPV4) -> None:
-        self.what = what
+    def __init__(self, description: str, family: Family = IPV4) -> None:
+        self.description = description
         self._family = family.number
         self.requests: list[Request] = []
 
     def _add(self, kind: int, flags: int, body: bytes) -> None:
-        self.requests.append(Request(self.what, kind, flags, body))
+        self.requests.append(Request(self.description, kind, flags, body))
 
     def add_table(self, table: str) -> None:
         """Creates a table unless it exists."""
@@ -183,9 +183,9 @@ class NftBatch:
 @lru_cache(maxsize=64)
 def _element_frame(key_bytes: int, data_bytes: int) -> tuple[bytes, bytes]:
     """Returns the headers before an element's key and before its data, which are constant within a set."""
-    whole = nested(1, _value(1, bytes(key_bytes)), _value(2, bytes(data_bytes)) if data_bytes else b"")
-    ahead = 3 * _ATTRIBUTE_HEADER
-    return whole[:ahead], whole[ahead + key_bytes : len(whole) - data_bytes]
+    element = nested(1, _value(1, bytes(key_bytes)), _value(2, bytes(data_bytes)) if data_bytes else b"")
+    header_bytes = 3 * _ATTRIBUTE_HEADER
+    return element[:header_bytes], element[header_bytes + key_bytes : len(element) - data_bytes]
 
 
 def _value(kind: int, value: bytes) -> bytes:
@@ -197,7 +197,7 @@ class _Generation:
     """The expected ruleset generation of a namespace, and counts of orch's successful and failed commits."""
 
     expected: int | None = None
-    ours: int = 0
+    commits: int = 0
     failures: int = 0
 
 
@@ -211,36 +211,36 @@ class Nftables:
         self.netlink = netlink or NetlinkSocket(NETLINK_NETFILTER)
         self._generation = generation or _Generation()
 
-    def of(self, family: Family) -> Nftables:
+    def for_family(self, family: Family) -> Nftables:
         """Returns a view of another family's tables that shares this socket."""
         return Nftables(family, self.netlink, self._generation)
 
-    def is_as_left(self) -> bool:
+    def is_in_sync(self) -> bool:
         """Returns whether only orch has changed the ruleset since the last full repair, and no commit has failed."""
         expected = self._generation.expected
         return expected is not None and expected == self._read_generation()
 
     @contextlib.contextmanager
-    def examined(self) -> Iterator[None]:
+    def full_repair(self) -> Iterator[None]:
         """Wraps a full repair of the namespace, after which ``is_in_sync`` detects changes by other programs."""
         generation = self._generation
         generation.expected = None
-        before, ours, failures = self._read_generation(), generation.ours, generation.failures
+        before, commits, failures = self._read_generation(), generation.commits, generation.failures
         yield
         if failures == generation.failures:
-            generation.expected = before + generation.ours - ours
+            generation.expected = before + generation.commits - commits
 
-    def distrust(self) -> None:
+    def invalidate(self) -> None:
         """Forces a full repair. Call it when the desired rules change."""
         self._generation.expected = None
 
     def _read_generation(self) -> int:
-        (body,) = self.netlink.ask(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
+        (body,) = self.netlink.query(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
         return int.from_bytes(parse_attributes(body, 4)[1], "big")
 
-    def batch(self, what: str) -> NftBatch:
+    def batch(self, description: str) -> NftBatch:
         """Returns an empty batch for this family."""
-        return NftBatch(what, self.family)
+        return NftBatch(description, self.family)
 
     def close(self) -> None:
         """Closes the socket."""
@@ -261,29 +261,31 @@ class Nftables:
             generation.expected = None
             generation.failures += 1
             raise
-        generation.ours += 1
+        generation.commits += 1
         if generation.expected is not None:
             generation.expected += 1
 
     def _commit(self, batch: NftBatch) -> None:
-        netlink, what = self.netlink, batch.what
+        netlink, description = self.netlink, batch.description
         netlink.drain()
         framed = [
-            netlink.frame(Request(what, _BATCH_BEGIN, 0, struct.pack(">BBH", 0, 0, _SUBSYSTEM)), acknowledge=False)
+            netlink.frame(
+                Request(description, _BATCH_BEGIN, 0, struct.pack(">BBH", 0, 0, _SUBSYSTEM)), acknowledge=False
+            )
         ]
         framed += [netlink.frame(request, acknowledge=False) for request in batch.requests[:-1]]
         last_sequence, last = netlink.frame(batch.requests[-1])
         framed.append((last_sequence, last))
         framed.append(
-            netlink.frame(Request(what, _BATCH_END, 0, struct.pack(">BBH", 0, 0, _SUBSYSTEM)), acknowledge=False)
+            netlink.frame(Request(description, _BATCH_END, 0, struct.pack(">BBH", 0, 0, _SUBSYSTEM)), acknowledge=False)
         )
-        netlink.send(b"".join(data for _, data in framed), what)
+        netlink.send(b"".join(data for _, data in framed), description)
         acknowledged = False
         while not acknowledged:
-            for sequence, number, detail in netlink.read_acknowledgements(what):
+            for sequence, number, detail in netlink.read_acknowledgements(description):
                 if number:
                     netlink.drain()
-                    raise KernelError(what, number, reason=detail)
+                    raise KernelError(description, number, reason=detail)
                 acknowledged = acknowledged or sequence == last_sequence
 
     # ---- queries ---------------------------------------------------------------------------------------------------
@@ -364,12 +366,12 @@ def _read_elements(payload: bytes) -> Iterable[tuple[bytes, bytes]]:
     first = parse_attributes(next(iterate_attributes(payload))[1])
     key, data = _read_value(first.get(1, b"")), _read_value(first.get(2, b""))
     head, middle = (len(part) for part in _element_frame(len(key), len(data)))
-    alike = len(payload) // length
-    is_regular = length == head + len(key) + middle + len(data) and len(payload) == alike * length
-    if is_regular and payload[::length] == payload[:1] * alike and payload[1::length] == payload[1:2] * alike:
+    count = len(payload) // length
+    is_regular = length == head + len(key) + middle + len(data) and len(payload) == count * length
+    if is_regular and payload[::length] == payload[:1] * count and payload[1::length] == payload[1:2] * count:
         return struct.Struct(f"{head}x{len(key)}s{middle}x{len(data)}s").iter_unpack(payload)
     parts = (parse_attributes(element) for _, element in iterate_attributes(payload))
-    return ((_read_value(each.get(1, b"")), _read_value(each.get(2, b""))) for each in parts)
+    return ((_read_value(entry.get(1, b"")), _read_value(entry.get(2, b""))) for entry in parts)
 
 
 def _read_value(payload: bytes) -> bytes:

@@ -17,7 +17,7 @@ REG_VERDICT = 0
 #: The sixteen 32-bit registers.
 REG = tuple(range(8, 24))
 
-NF_DROP, NF_ACCEPT = 0, 1
+NF_DROP = 0
 _NFT_JUMP = -3
 PROTOCOL_TCP, PROTOCOL_UDP, PROTOCOL_SCTP = 6, 17, 132
 
@@ -110,7 +110,7 @@ def original_destination(family: Family, register: int) -> bytes:
     return _expression("ct", _u32(2, 20 if family is IPV4 else 22), _u32(1, register), attribute(3, b"\0"))
 
 
-def is_answer(register: int) -> bytes:
+def is_reply(register: int) -> bytes:
     """Matches reply packets: ``ct direction reply``."""
     return _expression("ct", _u32(2, 1), _u32(1, register)) + equals(register, b"\1")
 
@@ -126,7 +126,7 @@ def local_destination(register: int) -> bytes:
     return load + equals(register, struct.pack("=I", _RTN_LOCAL))
 
 
-def has_no_way_back(register: int) -> bytes:
+def fails_reverse_path(register: int) -> bytes:
     """Matches packets whose source is not routed through the incoming link: ``fib saddr . iif oif 0``."""
     load = _expression("fib", _u32(3, 1 | 8), _u32(2, 1), _u32(1, register))
     return load + equals(register, bytes(4))

@@ -29,7 +29,7 @@ RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
-RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
+RTM_NEWRULE, RTM_GETRULE = 32, 34
 
 IFF_UP = 1
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_IFALIAS, IFLA_NET_NS_FD = 1, 3, 4, 18, 20, 28
@@ -59,7 +59,7 @@ _NEIGHBOUR = struct.Struct("=BxxxiHBB")
 _U32 = struct.Struct("=I")
 
 GONE = frozenset({errno.ENODEV, errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL})
-_THERE = frozenset({errno.EEXIST})
+_EXISTS = frozenset({errno.EEXIST})
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,15 +136,15 @@ def delete_link(name: str) -> Request:
 
 def add_address(index: int, address: bytes, prefix_length: int) -> Request:
     """Builds a request that adds an address to a link."""
-    what = f"add address {format_address(address)}/{prefix_length} to link {index}"
+    description = f"add address {format_address(address)}/{prefix_length} to link {index}"
     body = _address_body(index, address, prefix_length)
-    return Request(what, RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, body, _THERE)
+    return Request(description, RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, body, _EXISTS)
 
 
 def delete_address(index: int, address: bytes, prefix_length: int) -> Request:
     """Builds a request that deletes an address if it exists."""
-    what = f"delete address {format_address(address)}/{prefix_length} of link {index}"
-    return Request(what, RTM_DELADDR, 0, _address_body(index, address, prefix_length), GONE)
+    description = f"delete address {format_address(address)}/{prefix_length} of link {index}"
+    return Request(description, RTM_DELADDR, 0, _address_body(index, address, prefix_length), GONE)
 
 
 def _address_body(index: int, address: bytes, prefix_length: int) -> bytes:
@@ -179,7 +179,7 @@ def replace_route(route: Route) -> Request:
 
 def add_route(route: Route) -> Request:
     """Builds a request that adds a missing route, keeping routes to the same destination on other links."""
-    return Request(f"add route {route.describe()}", RTM_NEWROUTE, NLM_F_CREATE, _route_body(route), _THERE)
+    return Request(f"add route {route.describe()}", RTM_NEWROUTE, NLM_F_CREATE, _route_body(route), _EXISTS)
 
 
 def delete_route(route: Route) -> Request:
@@ -245,7 +245,7 @@ def add_rule(family: Family, rule: RoutingRule) -> Request:
     body += attribute(FRA_SRC, rule.source) if rule.source else b""
     body += attribute(FRA_FWMARK, _U32.pack(rule.mark)) if rule.mark else b""
     body += attribute(FRA_SUPPRESS_PREFIXLEN, _U32.pack(0)) if rule.only_specific else b""
-    return Request(f"add routing rule {rule.priority}", RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, body, _THERE)
+    return Request(f"add routing rule {rule.priority}", RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, body, _EXISTS)
 
 
 # ---- queries -------------------------------------------------------------------------------------------------------
@@ -278,7 +278,7 @@ def read_link(body: bytes) -> Link:
 
 def links_by_name(link: NetlinkSocket) -> dict[str, Link]:
     """Returns all links in the socket's namespace."""
-    return {each.name: each for each in map(read_link, link.dump(list_links()))}
+    return {interface.name: interface for interface in map(read_link, link.dump(list_links()))}
 
 
 def list_addresses(family: Family = IPV4) -> Request:

@@ -45,24 +45,24 @@ class Sublink:
     netns_fd: int
 
 
-def create(wanted: Sublink) -> Request:
+def create(sublink: Sublink) -> Request:
     """Builds a request for a macvlan or ipvlan link, which is initially down."""
-    if wanted.kind == "macvlan":
-        mode = attribute(_MODE, _U32.pack(MACVLAN_MODES[wanted.mode]))
-        address = attribute(rt.IFLA_ADDRESS, wanted.mac)
+    if sublink.kind == "macvlan":
+        mode = attribute(_MODE, _U32.pack(MACVLAN_MODES[sublink.mode]))
+        address = attribute(rt.IFLA_ADDRESS, sublink.mac)
     else:
-        mode = attribute(_MODE, _U16.pack(IPVLAN_MODES[wanted.mode]))
+        mode = attribute(_MODE, _U16.pack(IPVLAN_MODES[sublink.mode]))
         address = b""
     body = (
-        _IFINFO.pack(rt.AF_UNSPEC, 0, wanted.index, 0, 0)
-        + text(rt.IFLA_IFNAME, wanted.name)
+        _IFINFO.pack(rt.AF_UNSPEC, 0, sublink.index, 0, 0)
+        + text(rt.IFLA_IFNAME, sublink.name)
         + address
-        + attribute(rt.IFLA_MTU, _U32.pack(wanted.mtu))
-        + attribute(_IFLA_LINK, _U32.pack(wanted.parent))
-        + attribute(rt.IFLA_NET_NS_FD, _U32.pack(wanted.netns_fd))
-        + nested(rt.IFLA_LINKINFO, text(rt.IFLA_INFO_KIND, wanted.kind), nested(rt.IFLA_INFO_DATA, mode))
+        + attribute(rt.IFLA_MTU, _U32.pack(sublink.mtu))
+        + attribute(_IFLA_LINK, _U32.pack(sublink.parent))
+        + attribute(rt.IFLA_NET_NS_FD, _U32.pack(sublink.netns_fd))
+        + nested(rt.IFLA_LINKINFO, text(rt.IFLA_INFO_KIND, sublink.kind), nested(rt.IFLA_INFO_DATA, mode))
     )
-    return Request(f"create {wanted.kind} link {wanted.name}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, body)
+    return Request(f"create {sublink.kind} link {sublink.name}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, body)
 
 
 def create_vlan(name: str, parent: int, vlan: int, alias: str) -> list[Request]:
@@ -77,10 +77,10 @@ def create_vlan(name: str, parent: int, vlan: int, alias: str) -> list[Request]:
             nested(rt.IFLA_INFO_DATA, attribute(_VLAN_ID, _U16.pack(vlan))),
         )
     )
-    marked = _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0) + text(rt.IFLA_IFNAME, name) + text(rt.IFLA_IFALIAS, alias)
+    alias_body = _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0) + text(rt.IFLA_IFNAME, name) + text(rt.IFLA_IFALIAS, alias)
     return [
         Request(f"create VLAN interface {name}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, body),
-        Request(f"set the alias of {name}", rt.RTM_NEWLINK, 0, marked),
+        Request(f"set the alias of {name}", rt.RTM_NEWLINK, 0, alias_body),
     ]
 
 
@@ -89,15 +89,15 @@ def has_master(body: bytes) -> bool:
     return _IFLA_MASTER in parse_attributes(body, _IFINFO.size)
 
 
-def knows_kind(link: NetlinkSocket, kind: str) -> bool:
+def supports_link_type(link: NetlinkSocket, kind: str) -> bool:
     """Returns whether the kernel supports a link type, loading its module if necessary.
 
     The type must require a parent. The probe omits the parent, so a kernel with support returns EINVAL and creates
     nothing.
     """
-    asked = _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0) + nested(rt.IFLA_LINKINFO, text(rt.IFLA_INFO_KIND, kind))
+    query = _IFINFO.pack(rt.AF_UNSPEC, 0, 0, 0, 0) + nested(rt.IFLA_LINKINFO, text(rt.IFLA_INFO_KIND, kind))
     try:
-        link.execute([Request(f"probe for link type {kind}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, asked)])
+        link.execute([Request(f"probe for link type {kind}", rt.RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, query)])
     except KernelError as failure:
         return failure.number not in (errno.EOPNOTSUPP, errno.ENODEV)
     return True

@@ -83,8 +83,8 @@ def replace_forwarding(entry: Forwarding) -> Request:
     """Builds a request that adds or replaces a forwarding entry."""
     body = _NEIGHBOUR.pack(_AF_BRIDGE, entry.link, rt.NUD_PERMANENT | _NUD_NOARP, _NTF_SELF, 0)
     body += attribute(rt.NDA_LLADDR, entry.mac) + attribute(rt.NDA_DST, entry.node)
-    what = f"set forwarding to node {format_address(entry.node)}"
-    return Request(what, rt.RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE, body)
+    description = f"set forwarding to node {format_address(entry.node)}"
+    return Request(description, rt.RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE, body)
 
 
 def delete_forwarding(entry: Forwarding) -> Request:

@@ -69,10 +69,10 @@ def overhead_bytes(underlay: Family) -> int:
 
 def find_family() -> int:
     """Returns WireGuard's generic netlink family ID, or 0 if it is unsupported. Loads the module if necessary."""
-    asked = _GENERIC_HEADER.pack(_GET_FAMILY, 1) + text(_FAMILY_NAME, "wireguard")
+    query = _GENERIC_HEADER.pack(_GET_FAMILY, 1) + text(_FAMILY_NAME, "wireguard")
     link = NetlinkSocket(NETLINK_GENERIC)
     try:
-        (body,) = link.ask(Request("probe for WireGuard", _CONTROL_FAMILY, 0, asked))
+        (body,) = link.query(Request("probe for WireGuard", _CONTROL_FAMILY, 0, query))
     except KernelError as failure:
         if failure.number == errno.ENOENT:
             return 0
@@ -107,17 +107,19 @@ def change_peers(
     family: int, name: str, port: int, added: Collection[WireGuardPeer], removed: Collection[WireGuardPeer]
 ) -> list[Request]:
     """Builds the requests that add and remove peers listening on ``port``, one per peer to limit message size."""
-    gone = [
+    removals = [
         nested(0, attribute(_PEER_KEY, peer.key), attribute(_PEER_FLAGS, _U32.pack(_REMOVE_ME))) for peer in removed
     ]
     return [
         _set(family, name, f"change peers of {name}", nested(_PEERS, peer))
-        for peer in (*gone, *(_peer(peer, port) for peer in added))
+        for peer in (*removals, *(_peer(peer, port) for peer in added))
     ]
 
 
-def _set(family: int, name: str, what: str, *attributes: bytes) -> Request:
-    return Request(what, family, 0, _GENERIC_HEADER.pack(_SET_DEVICE, 1) + text(_IFNAME, name) + b"".join(attributes))
+def _set(family: int, name: str, description: str, *attributes: bytes) -> Request:
+    return Request(
+        description, family, 0, _GENERIC_HEADER.pack(_SET_DEVICE, 1) + text(_IFNAME, name) + b"".join(attributes)
+    )
 
 
 def _peer(peer: WireGuardPeer, port: int) -> bytes:
@@ -144,9 +146,9 @@ def _peer(peer: WireGuardPeer, port: int) -> bytes:
 
 def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
     """Reads a device's state. The kernel splits a long peer list across several messages."""
-    asked = Request(f"read device {name}", family, 0, _GENERIC_HEADER.pack(_GET_DEVICE, 1) + text(_IFNAME, name))
+    query = Request(f"read device {name}", family, 0, _GENERIC_HEADER.pack(_GET_DEVICE, 1) + text(_IFNAME, name))
     key, port, addresses, silent = b"", 0, dict[bytes, bytes](), set[bytes]()
-    for body in link.dump(asked):
+    for body in link.dump(query):
         attributes = parse_attributes(body, _GENERIC_HEADER.size)
         key = attributes.get(_PUBLIC_KEY, key)
         port = _U16.unpack(attributes[_LISTEN_PORT])[0] if _LISTEN_PORT in attributes else port
@@ -157,5 +159,5 @@ def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
                 silent.add(fields[_PEER_KEY])
             for _, allowed in iterate_attributes(fields.get(_PEER_ALLOWED, b"")):
                 addresses[fields[_PEER_KEY]] = parse_attributes(allowed).get(_ALLOWED_ADDRESS, b"")
-    peers = frozenset(WireGuardPeer(address, each) for each, address in addresses.items())
+    peers = frozenset(WireGuardPeer(address, entry) for entry, address in addresses.items())
     return Device(key, port, peers, frozenset(peer for peer in peers if peer.key in silent))

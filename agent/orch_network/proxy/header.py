@@ -15,22 +15,22 @@ _MAPPED: Final = "::ffff:"
 Address = tuple[str, int]
 
 
-def header(version: int, client: Address, called: Address) -> bytes:
+def header(version: int, client: Address, server: Address) -> bytes:
     """Returns the header to send at the start of a connection.
 
     Args:
         version: 1 for text, 2 for binary, or 0 for no header.
         client: The client's address.
-        called: The address that the client connected to, in the same family.
+        server: The address that the client connected to, in the same family.
     """
     if not version:
         return b""
-    source, destination = (host.removeprefix(_MAPPED).partition("%")[0] for host in (client[0], called[0]))
+    source, destination = (host.removeprefix(_MAPPED).partition("%")[0] for host in (client[0], server[0]))
     is_ipv6 = ":" in source
     if version == 1:
-        return f"PROXY TCP{6 if is_ipv6 else 4} {source} {destination} {client[1]} {called[1]}\r\n".encode()
+        return f"PROXY TCP{6 if is_ipv6 else 4} {source} {destination} {client[1]} {server[1]}\r\n".encode()
     family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
     addresses = socket.inet_pton(family, source) + socket.inet_pton(family, destination)
-    addresses += client[1].to_bytes(2, "big") + called[1].to_bytes(2, "big")
+    addresses += client[1].to_bytes(2, "big") + server[1].to_bytes(2, "big")
     kind = _STREAM_OVER_IPV6 if is_ipv6 else _STREAM_OVER_IPV4
     return _SIGNATURE + bytes((_VERSION_2_PROXIED, kind)) + len(addresses).to_bytes(2, "big") + addresses

@@ -5,7 +5,7 @@ refuses no new ones. It exits when it has no ports and no connections left. SIGU
 without closing established connections.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH103, PTH110, PTH123
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from orch_kernel import KernelError
 from orch_kernel.fdstore import FdStore
 from orch_kernel.inotify import watch_folder
 from orch_kernel.loop import Loop
-from orch_network.errors import InvalidRequest, NetworkFailure
+from orch_network.errors import InvalidRequest, NetworkError
 from orch_network.limits import PROXY_DRAIN_S
 from orch_network.log import ERROR, INFO, WARNING, write_event
-from orch_network.proxy.desired import FILE_NAME, ProxiedPort, read_ports
+from orch_network.proxy.config import FILE_NAME, ProxiedPort, read_ports
 from orch_network.proxy.header import header
 from orch_network.proxy.relay import Pipes, ProxiedConnection
 from orch_network.version import PROXY_VERSION_FILE, installed_version
@@ -38,7 +38,7 @@ from orch_network.version import PROXY_VERSION_FILE, installed_version
 MAX_CONNECTIONS: Final = 16_384
 #: Two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6
-_FDS_OF_OURS: Final = 256
+_RESERVED_FDS: Final = 256
 _ACCEPTS: Final = 64
 _BACKLOG: Final = 4096
 _RETRY_S: Final = 2.0
@@ -55,36 +55,36 @@ class Listener:
 class Proxy:
     """A server that accepts connections on the configured ports and relays them."""
 
-    def __init__(self, folder: str, keeper: FdStore, loop: Loop) -> None:
-        self._folder = folder
+    def __init__(self, directory: str, keeper: FdStore, loop: Loop) -> None:
+        self._directory = directory
         self._keeper = keeper
         self._loop = loop
         self._pipes = Pipes()
         self._listeners: dict[str, Listener] = {}
         self._connections: set[ProxiedConnection] = set()
         self._failing: set[str] = set()
-        self._retries = False
+        self._retry_scheduled = False
         self._is_draining = False
         self._is_full = False
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        self._limit = max(1, min(MAX_CONNECTIONS, (descriptors - _FDS_OF_OURS) // _FDS_PER_CONNECTION))
+        self._limit = max(1, min(MAX_CONNECTIONS, (descriptors - _RESERVED_FDS) // _FDS_PER_CONNECTION))
 
     # ---- ports -----------------------------------------------------------------------------------------------------
-    def adopt(self, kept: dict[str, int]) -> None:
+    def adopt(self, inherited_fds: dict[str, int]) -> None:
         """Adopts the listening sockets of the previous process."""
-        wanted = self._wanted_ports()
-        for name, fd in kept.items():
+        desired = self._desired_ports()
+        for name, fd in inherited_fds.items():
             sock = socket.socket(fileno=fd)
-            if name in wanted:
-                self._listen(wanted[name], sock)
+            if name in desired:
+                self._listen(desired[name], sock)
             else:
                 sock.close()
                 self._keeper.drop(name)
         self.update()
 
-    def _wanted_ports(self) -> dict[str, ProxiedPort]:
+    def _desired_ports(self) -> dict[str, ProxiedPort]:
         try:
-            return {port.name: port for port in read_ports(self._folder)}
+            return {port.name: port for port in read_ports(self._directory)}
         except InvalidRequest as failure:
             write_event(ERROR, "proxy.ports_file_damaged", why=failure)
             return {name: listener.port for name, listener in self._listeners.items()}
@@ -92,25 +92,25 @@ class Proxy:
     def update(self) -> None:
         """Reloads the port list and opens or closes listeners to match."""
         if self._is_draining:
-            if not os.path.exists(f"{self._folder}/{FILE_NAME}"):  # the node has left its cluster
+            if not os.path.exists(f"{self._directory}/{FILE_NAME}"):  # the node has left its cluster
                 self._loop.stop()
             return
-        wanted = self._wanted_ports()
-        for name in self._listeners.keys() - wanted.keys():
+        desired = self._desired_ports()
+        for name in self._listeners.keys() - desired.keys():
             listener = self._listeners.pop(name)
             self._loop.forget(listener.socket.fileno())
             listener.socket.close()
             self._keeper.drop(name)
-        self._failing &= wanted.keys()
-        for name, port in wanted.items():
+        self._failing &= desired.keys()
+        for name, port in desired.items():
             if name in self._listeners:
                 self._listeners[name].port = port
             else:
                 self._open(port)
-        if self._failing and not self._retries:
-            self._retries = True
-            self._loop.after(_RETRY_S, self._try_again)
-        self._end_if_idle()
+        if self._failing and not self._retry_scheduled:
+            self._retry_scheduled = True
+            self._loop.after(_RETRY_S, self._retry)
+        self._exit_if_idle()
 
     def hand_over(self) -> None:
         """Exits so that the keeper starts a successor, while a child process drains the established connections."""
@@ -127,8 +127,8 @@ class Proxy:
         self._loop.after(PROXY_DRAIN_S, self._loop.stop)
         write_event(INFO, "proxy.draining", connections=len(self._connections))
 
-    def _try_again(self) -> None:
-        self._retries = False
+    def _retry(self) -> None:
+        self._retry_scheduled = False
         self.update()
 
     def _open(self, port: ProxiedPort) -> None:
@@ -170,10 +170,10 @@ class Proxy:
                 continue  # the client has already disconnected
             client.setblocking(False)  # noqa: FBT003 -- the standard library's signature
             port = listener.port
-            opening = header(port.version, address[:2], client.getsockname()[:2])
+            proxy_header = header(port.version, address[:2], client.getsockname()[:2])
             server = (port.router, port.published)
             connection = ProxiedConnection(
-                client, server, opening, loop=self._loop, pipes=self._pipes, on_end=self._connection_ended
+                client, server, proxy_header, loop=self._loop, pipes=self._pipes, on_close=self._connection_closed
             )
             self._connections.add(connection)
 
@@ -184,15 +184,15 @@ class Proxy:
             self._loop.forget(listener.socket.fileno())
         write_event(WARNING, "proxy.full", connections=len(self._connections))
 
-    def _connection_ended(self, connection: ProxiedConnection) -> None:
+    def _connection_closed(self, connection: ProxiedConnection) -> None:
         self._connections.discard(connection)
         if self._is_full:
             self._is_full = False
             for listener in self._listeners.values():
-                self._loop.watch(listener.socket.fileno(), lambda _events, one=listener: self._accept(one))  # type: ignore[misc]
-        self._end_if_idle()
+                self._loop.watch(listener.socket.fileno(), lambda _events, ready=listener: self._accept(ready))  # type: ignore[misc]
+        self._exit_if_idle()
 
-    def _end_if_idle(self) -> None:
+    def _exit_if_idle(self) -> None:
         if not (self._listeners or self._connections or self._failing):
             self._loop.stop()
 
@@ -212,13 +212,13 @@ def listening_socket(host_ip: str, port: int) -> socket.socket:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs the process and returns its exit code."""
-    (folder,) = sys.argv[1:] if arguments is None else arguments
+    (directory,) = sys.argv[1:] if arguments is None else arguments
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    os.makedirs(folder, mode=0o700, exist_ok=True)
+    os.makedirs(directory, mode=0o700, exist_ok=True)
     loop = Loop(lambda failure: write_event(ERROR, "proxy.error", why=f"{type(failure).__name__}: {failure}"))
     keeper = FdStore.from_environment(lambda failure: write_event(WARNING, "proxy.keeper_lost", why=failure))
-    proxy = Proxy(folder, keeper, loop)
+    proxy = Proxy(directory, keeper, loop)
     handover = os.eventfd(0)
     signal.signal(signal.SIGUSR1, lambda _number, _frame: os.eventfd_write(handover, 1))
 
@@ -228,26 +228,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     loop.watch(handover, hand_over)
     # If this fails, the proxy merely counts as outdated.
-    with contextlib.suppress(OSError), open(f"{folder}/{PROXY_VERSION_FILE}", "w", encoding="ascii") as file:
+    with contextlib.suppress(OSError), open(f"{directory}/{PROXY_VERSION_FILE}", "w", encoding="ascii") as file:
         json.dump(installed_version(), file)
-    changes = watch_folder(folder)
+    changes = watch_folder(directory)
 
-    def look_again(_events: int) -> None:
+    def reload(_events: int) -> None:
         os.read(changes, 4096)
         proxy.update()
 
-    loop.watch(changes, look_again)
+    loop.watch(changes, reload)
     if keeper.fileno() >= 0:
         loop.watch(keeper.fileno(), lambda _events: loop.stop())  # the keeper died; its successor starts a new proxy
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
-    kept = {name: fds[0] for name, fds in keeper.restore().items() if fds}
-    loop.soon(lambda: proxy.adopt(kept))
+    inherited_fds = {name: fds[0] for name, fds in keeper.restore().items() if fds}
+    loop.soon(lambda: proxy.adopt(inherited_fds))
     gc.collect()
     gc.freeze()
     try:
         loop.run()
-    except (NetworkFailure, KernelError) as failure:
-        write_event(ERROR, "proxy.ended", why=failure)
+    except (NetworkError, KernelError) as failure:
+        write_event(ERROR, "proxy.failed", why=failure)
         return 1
     return 0
 

@@ -49,15 +49,15 @@ class Pipes:
             return pipe  # the host limits pipe sizes; a small pipe works too
         return pipe
 
-    def give_back(self, pipe: tuple[int, int]) -> None:
+    def put(self, pipe: tuple[int, int]) -> None:
         """Puts an empty pipe back into the pool."""
         if len(self._spare) < SPARE_PIPES:
             self._spare.append(pipe)
         else:
-            self.throw_away(pipe)
+            self.discard(pipe)
 
     @staticmethod
-    def throw_away(pipe: tuple[int, int]) -> None:
+    def discard(pipe: tuple[int, int]) -> None:
         """Closes a pipe that may still contain data."""
         os.close(pipe[0])
         os.close(pipe[1])
@@ -66,7 +66,7 @@ class Pipes:
 class Flow:
     """One direction of a connection."""
 
-    __slots__ = ("_ended", "_pending", "_pipe", "_pipes", "_source", "_target", "is_over")
+    __slots__ = ("_at_eof", "_pending", "_pipe", "_pipes", "_source", "_target", "is_done")
 
     def __init__(self, source: socket.socket, target: socket.socket, pipes: Pipes) -> None:
         self._source = source
@@ -74,40 +74,40 @@ class Flow:
         self._pipes = pipes
         self._pipe: tuple[int, int] | None = None
         self._pending = 0
-        self._ended = False
-        self.is_over = False
+        self._at_eof = False
+        self.is_done = False
 
     def move(self) -> bool:
         """Transfers the available data. Returns True if there may be more, and raises OSError if a socket fails."""
         for _ in range(ROUNDS):
-            if not self._pending and not self._take():
+            if not self._pending and not self._fill():
                 return False
-            if not self._give():
+            if not self._drain():
                 return False
         return True
 
-    def _take(self) -> bool:
+    def _fill(self) -> bool:
         """Fills the pipe. Returns False if no data is available or the stream has ended."""
-        if self.is_over:
+        if self.is_done:
             return False
-        if self._ended:
+        if self._at_eof:
             # Half-close the connection. The other direction stays open.
             self._target.shutdown(socket.SHUT_WR)
-            self.is_over = True
+            self.is_done = True
             return False
         pipe = self._pipe = self._pipes.take()
         try:
             self._pending = os.splice(self._source.fileno(), pipe[1], PIPE_BYTES, flags=_FLAGS)
         except BlockingIOError:
-            self._let_pipe_go()
+            self._release_pipe()
             return False
         if not self._pending:
-            self._ended = True
-            self._let_pipe_go()
-            return self._take()
+            self._at_eof = True
+            self._release_pipe()
+            return self._fill()
         return True
 
-    def _give(self) -> bool:
+    def _drain(self) -> bool:
         """Drains the pipe. Returns False if the receiver would block."""
         assert self._pipe is not None
         try:
@@ -115,18 +115,18 @@ class Flow:
                 self._pending -= os.splice(self._pipe[0], self._target.fileno(), self._pending, flags=_FLAGS)
         except BlockingIOError:
             return False
-        self._let_pipe_go()
+        self._release_pipe()
         return True
 
-    def _let_pipe_go(self) -> None:
+    def _release_pipe(self) -> None:
         assert self._pipe is not None
-        self._pipes.give_back(self._pipe)
+        self._pipes.put(self._pipe)
         self._pipe = None
 
     def close(self) -> None:
         """Discards any buffered data."""
         if self._pipe is not None:
-            self._pipes.throw_away(self._pipe)
+            self._pipes.discard(self._pipe)
             self._pipe = None
 
 
@@ -139,7 +139,7 @@ class ProxiedConnection:
         header: The bytes to send to the backend first.
         loop: The event loop.
         pipes: The pool that all connections share.
-        on_end: Called once, after both sockets are closed.
+        on_close: Called once, after both sockets are closed.
     """
 
     def __init__(
@@ -150,17 +150,17 @@ class ProxiedConnection:
         *,
         loop: Loop,
         pipes: Pipes,
-        on_end: Callable[[ProxiedConnection], None],
+        on_close: Callable[[ProxiedConnection], None],
     ) -> None:
         self._client = client
         self._address = address
         self._header = header
         self._loop = loop
         self._pipes = pipes
-        self._on_end = on_end
+        self._on_close = on_close
         self._attempts = 0
         self._flows: tuple[Flow, Flow] | None = None
-        self._is_over = False
+        self._is_closed = False
         self._server: socket.socket | None = None
         self._connect()
 
@@ -173,7 +173,7 @@ class ProxiedConnection:
         number = server.connect_ex(self._address)
         if number == errno.ECONNRESET:
             # The backend accepted and reset the connection before connect returned. Do not retry.
-            self._loop.soon(self.break_off)
+            self._loop.soon(self.abort)
             return
         if number not in (0, errno.EINPROGRESS):
             self._refused()
@@ -188,26 +188,26 @@ class ProxiedConnection:
         if self._attempts < CONNECT_ATTEMPTS:
             self._loop.soon(self._connect)
         else:
-            self.break_off()
+            self.abort()
 
     def _on_server(self, events: int) -> None:
         if self._flows is None:
             assert self._server is not None
             number = self._server.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if number == errno.ECONNRESET:
-                self.break_off()  # the backend accepted and then reset the connection
+                self.abort()  # the backend accepted and then reset the connection
                 return
             if number or events & select.EPOLLHUP:
                 self._refused()
                 return
             try:
-                self._begin(self._server)
+                self._start_relay(self._server)
             except OSError:
-                self.break_off()  # the backend has just disconnected
+                self.abort()  # the backend has just disconnected
                 return
         self._move()
 
-    def _begin(self, server: socket.socket) -> None:
+    def _start_relay(self, server: socket.socket) -> None:
         server.send(self._header)  # always fits into the buffer of a new connection
         for end in (self._client, server):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -216,19 +216,19 @@ class ProxiedConnection:
         self._loop.watch(self._client.fileno(), lambda _events: self._move(), _ALL_EVENTS)
 
     def _move(self) -> None:
-        if self._is_over or self._flows is None:
+        if self._is_closed or self._flows is None:
             return
         try:
             more = [flow.move() for flow in self._flows]
         except OSError:
-            self.break_off()
+            self.abort()
             return
-        if all(flow.is_over for flow in self._flows):
+        if all(flow.is_done for flow in self._flows):
             self._close()
         elif any(more):
             self._loop.soon(self._move)
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Aborts the connection, sending a reset to both sides."""
         for end in (self._client, self._server):
             if end is not None:
@@ -236,13 +236,13 @@ class ProxiedConnection:
         self._close()
 
     def _close(self) -> None:
-        if self._is_over:
+        if self._is_closed:
             return
-        self._is_over = True
+        self._is_closed = True
         for flow in self._flows or ():
             flow.close()
         for end in (self._client, self._server):
             if end is not None:
                 self._loop.forget(end.fileno())
                 end.close()
-        self._on_end(self)
+        self._on_close(self)

@@ -13,7 +13,7 @@ from orch_network.addresses import IPV4, IPV6, Subnet, parse_subnet
 from orch_network.datapath.router import Router
 from orch_network.errors import InvalidRequest
 from orch_network.fields import Fields
-from orch_network.store import WantedStore
+from orch_network.store import DesiredStateStore
 
 _KIND, _KEY = "subnets", "cluster"
 
@@ -21,7 +21,7 @@ _KIND, _KEY = "subnets", "cluster"
 class ClusterSubnets:
     """The cluster's subnets, persisted across restarts and applied to every router."""
 
-    def __init__(self, store: WantedStore, routers: Mapping[str, Router]) -> None:
+    def __init__(self, store: DesiredStateStore, routers: Mapping[str, Router]) -> None:
         self._store = store
         self._routers = routers
         self.subnets: frozenset[Subnet] = next(store.load(_KIND, _read_request), frozenset())

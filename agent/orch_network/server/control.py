@@ -1,6 +1,6 @@
 """Serves the control socket. Each packet is one request, and responses are sent in order."""
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH108
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from orch_kernel.buffers import enlarge_buffers
 from orch_kernel.loop import Loop
 from orch_network import limits, protocol
 from orch_network.counters import Counters
-from orch_network.errors import InvalidRequest, NetworkFailure
+from orch_network.errors import InvalidRequest, NetworkError
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class OperationResult:
     """The result of an operation. ``after_send`` runs after it is sent and before the next request is read."""
 
     value: Mapping[str, object]
-    afterwards: Callable[[], None] | None = None
+    after_send: Callable[[], None] | None = None
 
 
 #: Receives the request without ``seq`` and ``op``, and must reject unknown keys.
-Operation = Callable[[dict[str, Any]], Answer]
+Operation = Callable[[dict[str, Any]], OperationResult]
 
 
 def bind_control_socket(path: str) -> socket.socket:
@@ -101,14 +101,14 @@ class ControlServer:
             self._drop(client)
             return
         seq: object = None
-        afterwards: Callable[[], None] | None = None
+        after_send: Callable[[], None] | None = None
         try:
             request = self._read(size)
             seq = request.pop("seq", None)
-            answer = self._perform(request)
-            afterwards = answer.afterwards
-            packet = protocol.encode({"seq": seq, "ok": answer.value})
-        except (NetworkFailure, KernelError) as failure:
+            result = self._perform(request)
+            after_send = result.after_send
+            packet = protocol.encode({"seq": seq, "ok": result.value})
+        except (NetworkError, KernelError) as failure:
             self._counters.failed(failure.kind)
             packet = protocol.encode({"seq": seq, "error": {"kind": failure.kind, "message": str(failure)[:4096]}})
         except Exception as failure:
@@ -117,15 +117,15 @@ class ControlServer:
             self._send(client, protocol.encode({"seq": seq, "error": {"kind": "internal", "message": message}}))
             raise
         self._send(client, packet)
-        if afterwards is not None:
-            afterwards()
+        if after_send is not None:
+            after_send()
 
     def _read(self, size: int) -> dict[str, Any]:
         if size > limits.MAX_MESSAGE_BYTES:
             raise InvalidRequest(f"a packet exceeds {limits.MAX_MESSAGE_BYTES} bytes")
         return protocol.decode(self._buffer[:size])
 
-    def _perform(self, message: dict[str, Any]) -> Answer:
+    def _perform(self, message: dict[str, Any]) -> OperationResult:
         op = message.pop("op", None)
         operation = self._operations.get(op) if isinstance(op, str) else None
         if operation is None:

@@ -18,52 +18,52 @@ from orch_network.protocol import (
     read_service,
     read_task,
 )
-from orch_network.server.control import Answer, Operation
-from orch_network.server.engine import NetworkController
+from orch_network.server.control import Operation, OperationResult
+from orch_network.server.controller import NetworkController
 from orch_network.server.reconcile import reconcile
 from orch_network.server.status import stats, status
 from orch_network.version import installed_version
 
-_DONE = Answer({})
+_DONE = OperationResult({})
 
 
-def make_operations(engine: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
+def make_operations(controller: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
     """Returns all operations by name. ``shutdown(remove)`` stops the process after the response is sent."""
-    version = Answer(dict(installed_version()))  # read now: the files may be replaced while this process runs
-    operations = _network_operations(engine) | _service_operations(engine) | _port_operations(engine)
-    return operations | _node_operations(engine, shutdown) | {protocol.OP_VERSION: lambda _message: version}
+    version = OperationResult(dict(installed_version()))  # read now: the files may be replaced while this process runs
+    operations = _network_operations(controller) | _service_operations(controller) | _port_operations(controller)
+    return operations | _node_operations(controller, shutdown) | {protocol.OP_VERSION: lambda _message: version}
 
 
-def _network_operations(engine: NetworkController) -> dict[str, Operation]:
-    def network_set(message: dict[str, Any]) -> Answer:
+def _network_operations(controller: NetworkController) -> dict[str, Operation]:
+    def network_set(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "network_set")
         network = fields.value("network", read_network)
         fields.done()
-        engine.network_set(network)
+        controller.network_set(network)
         return _DONE
 
-    def network_remove(message: dict[str, Any]) -> Answer:
+    def network_remove(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "network_remove")
         network_id = fields.identifier("id")
         fields.done()
-        engine.network_remove(network_id)
+        controller.network_remove(network_id)
         return _DONE
 
-    def subnets_set(message: dict[str, Any]) -> Answer:
-        engine.cluster_subnets.replace(message)
+    def subnets_set(message: dict[str, Any]) -> OperationResult:
+        controller.cluster_subnets.replace(message)
         return _DONE
 
-    def attach(message: dict[str, Any]) -> Answer:
+    def attach(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "attach")
         task = fields.value("task", read_task)
         fields.done()
-        return Answer({"netns": engine.attach(task)}, afterwards=engine.settle_attached)
+        return OperationResult({"netns": controller.attach(task)}, after_send=controller.finish_attaches)
 
-    def detach(message: dict[str, Any]) -> Answer:
+    def detach(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "detach")
         task_id = fields.identifier("task_id")
         fields.done()
-        engine.detach(task_id)
+        controller.detach(task_id)
         return _DONE
 
     return {
@@ -75,40 +75,40 @@ def _network_operations(engine: NetworkController) -> dict[str, Operation]:
     }
 
 
-def _service_operations(engine: NetworkController) -> dict[str, Operation]:
-    def services_set(message: dict[str, Any]) -> Answer:
+def _service_operations(controller: NetworkController) -> dict[str, Operation]:
+    def services_set(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "services_set")
         network_id = fields.identifier("network_id")
         services = fields.objects("services", limits.MAX_SERVICES_PER_NETWORK, read_service)
         fields.done()
-        engine.services.set_all(network_id, services)
+        controller.services.set_all(network_id, services)
         return _DONE
 
-    def services_keep(message: dict[str, Any]) -> Answer:
+    def services_keep(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "services_keep")
         network_id = fields.identifier("network_id")
         ids = fields.objects("ids", limits.MAX_SERVICES_PER_NETWORK, _read_id)
         fields.done()
-        engine.services.keep(network_id, ids)
+        controller.services.retain(network_id, ids)
         return _DONE
 
-    def service_patch(message: dict[str, Any]) -> Answer:
+    def service_patch(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "service_patch")
         network_id, service = fields.identifier("network_id"), fields.value("service", read_service)
         fields.done()
-        engine.services.put(network_id, service)
+        controller.services.put(network_id, service)
         return _DONE
 
-    def service_remove(message: dict[str, Any]) -> Answer:
+    def service_remove(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "service_remove")
         network_id, service_id = fields.identifier("network_id"), fields.identifier("service_id")
         fields.done()
-        engine.services.remove(network_id, service_id)
+        controller.services.remove(network_id, service_id)
         return _DONE
 
-    def flows_settle(message: dict[str, Any]) -> Answer:
+    def flows_settle(message: dict[str, Any]) -> OperationResult:
         Fields(message, "flows_settle").done()
-        return Answer({"settled": engine.settle_flows()})
+        return OperationResult({"settled": controller.flows.flush_now()})
 
     return {
         protocol.OP_SERVICES_SET: services_set,
@@ -119,34 +119,34 @@ def _service_operations(engine: NetworkController) -> dict[str, Operation]:
     }
 
 
-def _port_operations(engine: NetworkController) -> dict[str, Operation]:
-    def ports_set(message: dict[str, Any]) -> Answer:
+def _port_operations(controller: NetworkController) -> dict[str, Operation]:
+    def ports_set(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "ports_set")
         ports = fields.objects("ports", limits.MAX_PORTS, read_port)
         fields.done()
-        engine.publishing.set_all(ports)
+        controller.publisher.set_all(ports)
         return _DONE
 
-    def ports_keep(message: dict[str, Any]) -> Answer:
+    def ports_keep(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "ports_keep")
         keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
         fields.done()
-        engine.publishing.keep(keys)
+        controller.publisher.retain(keys)
         return _DONE
 
-    def port_patch(message: dict[str, Any]) -> Answer:
+    def port_patch(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "port_patch")
         port = fields.value("port", read_port)
         fields.done()
-        engine.publishing.put(port)
+        controller.publisher.put(port)
         return _DONE
 
-    def port_remove(message: dict[str, Any]) -> Answer:
+    def port_remove(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "port_remove")
         host_ip, proto = fields.text("host_ip", ""), fields.text("protocol")
         published = fields.integer("published", 1, 65535)
         fields.done()
-        engine.publishing.remove(host_ip, proto, published)
+        controller.publisher.remove(host_ip, proto, published)
         return _DONE
 
     return {
@@ -161,46 +161,46 @@ def _read_id(value: object, where: str) -> str:
     return Fields({"id": value}, where).identifier("id")
 
 
-def _node_operations(engine: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
-    def get_status(message: dict[str, Any]) -> Answer:
+def _node_operations(controller: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
+    def get_status(message: dict[str, Any]) -> OperationResult:
         Fields(message, "status").done()
-        return Answer(status(engine))
+        return OperationResult(status(controller))
 
-    def ports_try(message: dict[str, Any]) -> Answer:
+    def ports_try(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "ports_try")
         keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
         fields.done()
-        return Answer({"holders": [_try_port(engine, key) for key in keys]})
+        return OperationResult({"holders": [_try_port(controller, key) for key in keys]})
 
-    def ping(message: dict[str, Any]) -> Answer:
+    def ping(message: dict[str, Any]) -> OperationResult:
         Fields(message, "ping").done()
         return _DONE
 
-    def get_stats(message: dict[str, Any]) -> Answer:
+    def get_stats(message: dict[str, Any]) -> OperationResult:
         Fields(message, "stats").done()
-        return Answer(stats(engine))
+        return OperationResult(stats(controller))
 
-    def run_reconcile(message: dict[str, Any]) -> Answer:
+    def run_reconcile(message: dict[str, Any]) -> OperationResult:
         Fields(message, "reconcile").done()
-        return Answer({"repairs": [asdict(repair) for repair in reconcile(engine)]})
+        return OperationResult({"repairs": [asdict(repair) for repair in reconcile(controller)]})
 
-    def run_shutdown(message: dict[str, Any]) -> Answer:
+    def run_shutdown(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "shutdown")
         remove = fields.boolean("remove", default=False)
         fields.done()
         shutdown(remove)
         return _DONE
 
-    def get_key(message: dict[str, Any]) -> Answer:
+    def get_key(message: dict[str, Any]) -> OperationResult:
         Fields(message, "encryption_key").done()
-        return Answer({"key": engine.encryption.key.hex()})
+        return OperationResult({"key": controller.encryption.key.hex()})
 
-    def keys_set(message: dict[str, Any]) -> Answer:
+    def keys_set(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "encryption_keys_set")
         keys = fields.objects("keys", limits.MAX_PEERS, read_node_key)
         fields.done()
-        engine.encryption.set_peers(
-            WireGuardPeer(parse_address(each.node, "node"), bytes.fromhex(each.key)) for each in keys
+        controller.encryption.set_peers(
+            WireGuardPeer(parse_address(key.node, "node"), bytes.fromhex(key.key)) for key in keys
         )
         return _DONE
 
@@ -216,9 +216,9 @@ def _node_operations(engine: NetworkController, shutdown: Callable[[bool], None]
     }
 
 
-def _try_port(engine: NetworkController, key: tuple[str, str, int]) -> str | None:
+def _try_port(controller: NetworkController, key: tuple[str, str, int]) -> str | None:
     """Returns the host program that uses a port, "" if there is none, or None if the address is not local."""
     try:
-        return engine.node.claims.try_out(key)
+        return controller.node.reservations.probe(key)
     except OSError:
         return None

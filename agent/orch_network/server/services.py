@@ -12,7 +12,7 @@ from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
 from orch_network.fields import Fields
 from orch_network.protocol import Service, read_service
-from orch_network.store import WantedStore
+from orch_network.store import DesiredStateStore
 
 _KIND: Final = "service"
 
@@ -24,26 +24,26 @@ class Services:
         store: The desired state on disk.
         zones: A live view of the DNS zones by network ID.
         find_router: Returns a network's router, or raises UnknownObject.
-        forget_flows: Called after a change that may have removed backends.
+        flush_flows: Called after a change that may have removed backends.
     """
 
     def __init__(
         self,
-        store: WantedStore,
+        store: DesiredStateStore,
         zones: Mapping[str, Zone],
         *,
         find_router: Callable[[str], Router],
-        forget_flows: Callable[[], None],
+        flush_flows: Callable[[], None],
     ) -> None:
         self._store = store
         self._zones = zones
         self._router = find_router
-        self._forget_flows = forget_flows
+        self._flush_flows = flush_flows
 
     def load(self) -> dict[str, list[Service]]:
         """Loads the services from disk into the zones at startup, and returns them by network ID."""
         found: dict[str, list[Service]] = {}
-        for network_id, service in self._store.load(_KIND, _read_wanted):
+        for network_id, service in self._store.load(_KIND, _read_stored):
             if network_id in self._zones:
                 found.setdefault(network_id, []).append(service)
                 self._zones[network_id].put(service)
@@ -52,20 +52,20 @@ class Services:
     def set_all(self, network_id: str, services: tuple[Service, ...]) -> None:
         """Replaces all services of a network."""
         router = self._router(network_id)
-        wanted = {service.id: service for service in services}
-        if len(wanted) < len(services):
+        desired = {service.id: service for service in services}
+        if len(desired) < len(services):
             raise InvalidRequest(f"services of network {network_id}: an ID appears twice")
         _check(router, services)
-        removed = [service_id for service_id in router.services if service_id not in wanted]
+        removed = [service_id for service_id in router.services if service_id not in desired]
         changed = [service for service in services if router.services.get(service.id) != service]
         for service_id in removed:
-            self._forget(network_id, service_id)
+            self._delete(network_id, service_id)
         for service in changed:
             self._save(network_id, service)
         router.put_services(changed, removed)
-        self._forget_flows()
+        self._flush_flows()
 
-    def keep(self, network_id: str, service_ids: tuple[str, ...]) -> None:
+    def retain(self, network_id: str, service_ids: tuple[str, ...]) -> None:
         """Removes all services of a network except the given ones."""
         for service_id in self._router(network_id).services.keys() - set(service_ids):
             self.remove(network_id, service_id)
@@ -80,22 +80,22 @@ class Services:
                 f"network {network_id} has reached its limit of {limits.MAX_SERVICES_PER_NETWORK} services"
             )
         for vip in _vips(service):
-            holder = router.holder_of(vip)
+            holder = router.vip_owner(vip)
             if holder not in (None, service.id):
                 raise _vip_taken(service, vip, str(holder))
         _check(router, (service,))
         self._save(network_id, service)
         router.put_service(service)
-        self._forget_flows()
+        self._flush_flows()
 
     def remove(self, network_id: str, service_id: str) -> None:
         """Removes a service if it exists."""
         router = self._router(network_id)
-        self._forget(network_id, service_id)
+        self._delete(network_id, service_id)
         router.put_services([], [service_id])
-        self._forget_flows()
+        self._flush_flows()
 
-    def forget_network(self, router: Router) -> None:
+    def remove_network(self, router: Router) -> None:
         """Removes a network's services from the store. The caller removes the zone and the router."""
         for service_id in router.services:
             self._store.remove(_KIND, f"{router.network.id}+{service_id}")
@@ -104,12 +104,12 @@ class Services:
         self._store.save(_KIND, f"{network_id}+{service.id}", {"network_id": network_id, "service": service})
         self._zones[network_id].put(service)
 
-    def _forget(self, network_id: str, service_id: str) -> None:
+    def _delete(self, network_id: str, service_id: str) -> None:
         self._store.remove(_KIND, f"{network_id}+{service_id}")
         self._zones[network_id].remove(service_id)
 
 
-def _read_wanted(value: object) -> tuple[str, Service]:
+def _read_stored(value: object) -> tuple[str, Service]:
     fields = Fields(value, "stored service")
     return fields.identifier("network_id"), fields.value("service", read_service)
 
@@ -119,13 +119,13 @@ def _check(router: Router, services: Iterable[Service]) -> None:
     holders: dict[str, str] = {}
     for service in services:
         # The parser returns the same object for an unchanged endpoint, which has already been checked.
-        present = router.services.get(service.id)
-        known = set(map(id, (*present.endpoints, *present.remotes))) if present is not None else set()
-        endpoints = (each for each in service.endpoints if id(each) not in known)
-        remotes = (each.address for each in service.remotes if id(each) not in known)
-        texts = (text for each in endpoints for text in (each.address, each.address6))
+        current = router.services.get(service.id)
+        known = set(map(id, (*current.endpoints, *current.remotes))) if current is not None else set()
+        endpoints = (endpoint for endpoint in service.endpoints if id(endpoint) not in known)
+        remotes = (remote.address for remote in service.remotes if id(remote) not in known)
+        texts = (text for endpoint in endpoints for text in (endpoint.address, endpoint.address6))
         for text in (*_vips(service), *texts, *remotes):
-            if text and router.side(parse_address(text, "address")) is None:
+            if text and router.state_for(parse_address(text, "address")) is None:
                 raise InvalidRequest(
                     f"service {service.name}: {text} is not in {router.subnets} of network {router.network.name}"
                 )

@@ -1,6 +1,6 @@
 """The ``status`` and ``stats`` reports of the network process."""
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH208
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ import os
 from dataclasses import asdict
 
 from orch_network import limits
-from orch_network.server.engine import NetworkController
+from orch_network.server.controller import NetworkController
 
 
-def status(engine: NetworkController) -> dict[str, object]:
+def status(controller: NetworkController) -> dict[str, object]:
     """Returns the desired and actual object counts, the networks and any problems, without changing anything.
 
     ``firewalls`` and ``warnings`` hold messages for users. ``silent_nodes`` lists unresponsive WireGuard peers.
@@ -25,50 +25,50 @@ def status(engine: NetworkController) -> dict[str, object]:
             "tasks": len(router.tasks),
             "services": len(router.services),
             "ports": len(router.ports),
-            "present": engine.namespaces.is_namespace(router.path),
+            "present": controller.namespaces.is_namespace(router.path),
         }
-        for network_id, router in engine.routers.items()
+        for network_id, router in controller.routers.items()
     }
-    mounted = sum(engine.namespaces.is_namespace(engine.places.task(task_id)) for task_id in engine.tasks)
+    mounted = sum(controller.namespaces.is_namespace(controller.paths.task(task_id)) for task_id in controller.tasks)
     return {
         "wanted": {
-            "networks": len(engine.routers),
-            "tasks": len(engine.tasks),
-            "services": sum(len(router.services) for router in engine.routers.values()),
-            "ports": len(engine.publishing.ports),
+            "networks": len(controller.routers),
+            "tasks": len(controller.tasks),
+            "services": sum(len(router.services) for router in controller.routers.values()),
+            "ports": len(controller.publisher.ports),
         },
         "kernel": {
-            "networks": sum(each["present"] is True for each in networks.values()),
+            "networks": sum(entry["present"] is True for entry in networks.values()),
             "tasks": mounted,
-            "namespaces": len(os.listdir(engine.places.namespaces)),
+            "namespaces": len(os.listdir(controller.paths.namespaces)),
         },
         "networks": networks,
-        "tasks": sorted(engine.tasks),
-        "firewalls": engine.node.forward_warnings(),
-        "silent_nodes": engine.encryption.silent_nodes(),
-        "warnings": _warnings(engine),
-        "counters": stats(engine),
+        "tasks": sorted(controller.tasks),
+        "firewalls": controller.node.forward_warnings(),
+        "silent_nodes": controller.encryption.silent_nodes(),
+        "warnings": _warnings(controller),
+        "counters": stats(controller),
     }
 
 
-def _warnings(engine: NetworkController) -> list[str]:
+def _warnings(controller: NetworkController) -> list[str]:
     warnings = [
         f"port {number}/{protocol} is not published on this node: {holder} is using it"
-        for (_, protocol, number), holder in engine.node.claims.refused.items()
+        for (_, protocol, number), holder in controller.node.reservations.conflicts.items()
     ]
-    for router in engine.routers.values():
+    for router in controller.routers.values():
         warnings += [
             (
                 f"VIP {vip} of network {router.network.name} has more than {limits.SLOTS} endpoints: only "
                 f"{limits.SLOTS} of them receive traffic from this node (tasks.NAME resolves to all of them)"
             )
-            for vip in router.overfull()
+            for vip in router.oversubscribed_vips()
         ]
     return warnings
 
 
-def stats(engine: NetworkController) -> dict[str, object]:
+def stats(controller: NetworkController) -> dict[str, object]:
     """Returns the counters since startup and the number of open DNS connections."""
-    values: dict[str, object] = asdict(engine.counters)
-    values["dns_tcp_connections"] = engine.resolver.tcp_connections
+    values: dict[str, object] = asdict(controller.counters)
+    values["dns_tcp_connections"] = controller.resolver.tcp_connections
     return values

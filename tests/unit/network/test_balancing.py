@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 from orch_network.addresses import parse_address
-from orch_network.datapath.balancing import Balancing
+from orch_network.datapath.balancing import LoadBalancer
 from orch_network.datapath.rules import ROUTER_BACKENDS
 from orch_network.protocol import Endpoint, Service
 
 
-def served_by(balancing: Balancing) -> set[bytes]:
-    return set(balancing.wanted_elements()[ROUTER_BACKENDS].values())
+def served_by(balancer: LoadBalancer) -> set[bytes]:
+    return set(balancer.desired_elements()[ROUTER_BACKENDS].values())
 
 
 def test_an_avoided_backend_serves_only_when_there_is_no_other() -> None:
     """An avoided backend is marked stale and used only as a last resort, until it is no longer avoided."""
     near, far = (parse_address(text, "endpoint") for text in ("10.0.1.3", "10.0.1.4"))
     endpoints = (Endpoint("t1", 1, "10.0.1.3"), Endpoint("t2", 2, "10.0.1.4"))
-    balancing = Balancing()
+    balancer = LoadBalancer()
     for avoided, expected, stale in (
         ((), {near, far}, set()),
         (("10.0.1.4",), {near}, {far}),
         ((), {near, far}, set()),
         (("10.0.1.3", "10.0.1.4"), {near, far}, set()),
     ):
-        balancing.put_services([Service("s1", "web", (), "10.0.1.2", endpoints, avoided=avoided)], [])
-        assert served_by(balancing) == expected
-        assert balancing.take_stale() == stale
+        balancer.put_services([Service("s1", "web", (), "10.0.1.2", endpoints, avoided=avoided)], [])
+        assert served_by(balancer) == expected
+        assert balancer.take_stale() == stale

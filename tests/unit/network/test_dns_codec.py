@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_network.dns import message, zone
-from orch_network.dns.cache import KeptAnswers
+from orch_network.dns.cache import DnsCache
 from orch_network.dns.message import MalformedMessage, Records, build_answer, parse_query
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_network.protocol import Endpoint, Service
@@ -66,24 +66,24 @@ def test_an_answer_never_exceeds_its_limit(name: str, count: int, limit: int) ->
 
 
 @given(st.lists(st.binary(min_size=4, max_size=4), min_size=1, max_size=60, unique=True), st.integers(0, 100))
-def test_cached_response_is_rotated(addresses: list[bytes], turn: int) -> None:
+def test_cached_response_is_rotated(addresses: list[bytes], rotation: int) -> None:
     """A cached response rotates its addresses until the zone changes. Truncated responses are not cached."""
     names = zone.Zone("front")
-    kept = KeptAnswers([names])
+    cache = DnsCache([names])
     data = bytes(dnslib.DNSRecord(q=dnslib.DNSQuestion("web")).pack())
     query = parse_query(data)
     first = build_answer(query, 0, Records(message.TYPE_A, addresses, 5))
-    kept.keep(query, data, first, "local", len(addresses))
-    found = kept.find(b"\7\7" + data[2:], turn)
+    cache.put(query, data, first, "local", len(addresses))
+    found = cache.find(b"\7\7" + data[2:], rotation)
     if message.is_truncated(first):
         assert found is None
         return
     assert found is not None
     answer = dnslib.DNSRecord.parse(found[0])
-    given_out = [bytes(record.rdata.data) for record in answer.rr]
-    assert (answer.header.id, given_out) == (0x0707, list(zone.rotated(addresses, turn)))
+    returned = [bytes(record.rdata.data) for record in answer.rr]
+    assert (answer.header.id, returned) == (0x0707, list(zone.rotated(addresses, rotation)))
     names.put(_service("web", "10.0.1.5"))
-    assert kept.find(data, turn) is None
+    assert cache.find(data, rotation) is None
 
 
 def test_compressed_and_overlong_names_are_rejected() -> None:
@@ -116,37 +116,37 @@ def _service(name: str, *addresses: str, alias: str = "shared") -> Service:
 
 def test_shared_alias_resolves_to_both_services() -> None:
     """A shared alias resolves to both services until one of them is removed."""
-    made = zone.Zone("Front")
-    made.put(_service("a", "10.0.1.5"))
-    made.put(_service("b", "10.0.1.6"))
-    assert made.lookup("shared") == ((b"\x0a\0\1\5", b"\x0a\0\1\6"), ())
-    assert made.lookup("shared.front") == made.lookup("shared")
-    made.remove("id-a")
-    assert made.lookup("shared") == ((b"\x0a\0\1\6",), ())
+    records = zone.Zone("Front")
+    records.put(_service("a", "10.0.1.5"))
+    records.put(_service("b", "10.0.1.6"))
+    assert records.lookup("shared") == ((b"\x0a\0\1\5", b"\x0a\0\1\6"), ())
+    assert records.lookup("shared.front") == records.lookup("shared")
+    records.remove("id-a")
+    assert records.lookup("shared") == ((b"\x0a\0\1\6",), ())
 
 
 def test_hostname_does_not_shadow_the_service_name() -> None:
     """The service's name still resolves to its VIP, and a shared hostname resolves to all of its tasks."""
     endpoints = tuple(Endpoint(f"t{n}", n, f"10.0.1.{n}", ("Web", "box")) for n in (5, 6))
-    made = zone.Zone("front")
-    made.put(Service("id", "web", (), "10.0.1.2", endpoints))
-    assert made.lookup("web") == ((b"\x0a\0\1\2",), ())
-    assert made.lookup("box") == ((b"\x0a\0\1\5", b"\x0a\0\1\6"), ())
+    records = zone.Zone("front")
+    records.put(Service("id", "web", (), "10.0.1.2", endpoints))
+    assert records.lookup("web") == ((b"\x0a\0\1\2",), ())
+    assert records.lookup("box") == ((b"\x0a\0\1\5", b"\x0a\0\1\6"), ())
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.lists(st.sampled_from(["10.0.1.5", "10.0.1.6"])), st.booleans())))
 def test_incremental_updates_match_a_fresh_zone(changes: list[tuple[str, list[str], bool]]) -> None:
     """After any sequence of changes, a zone holds exactly the records of the remaining services."""
-    changed, left = zone.Zone("n"), {}
+    changed, remaining = zone.Zone("n"), {}
     for name, addresses, remove in changes:
         if remove:
             changed.remove(f"id-{name}")
-            left.pop(name, None)
+            remaining.pop(name, None)
         else:
-            left[name] = _service(name, *addresses)
-            changed.put(left[name])
+            remaining[name] = _service(name, *addresses)
+            changed.put(remaining[name])
     fresh = zone.Zone("n")
-    for service in left.values():
+    for service in remaining.values():
         fresh.put(service)
     for name in ("a", "b", "tasks.a", "1.b", "a-1", "shared"):
         assert set((changed.lookup(name) or ((),))[0]) == set((fresh.lookup(name) or ((),))[0])

@@ -24,16 +24,16 @@ CHANGES = st.lists(st.dictionaries(st.sampled_from("abc"), st.none() | SERVICES,
 def test_deltas_add_up_to_the_desired_state(changes: list[dict[str, Service | None]]) -> None:
     """Applying the deltas in order yields exactly the routes and nodes of the latest services."""
     remotes, routes, nodes = Remotes(), dict[bytes, bytes](), set[bytes]()
-    told: dict[str, Service | None] = {}
+    latest: dict[str, Service | None] = {}
     for change in changes:
-        difference = remotes.change(change)
-        told |= change
-        routes = {key: node for key, node in routes.items() if key not in difference.routes_gone}
-        routes |= difference.routes_set
-        nodes = (nodes | difference.nodes_new) - difference.nodes_gone
+        delta = remotes.change(change)
+        latest |= change
+        routes = {key: node for key, node in routes.items() if key not in delta.routes_removed}
+        routes |= delta.routes_set
+        nodes = (nodes | delta.nodes_added) - delta.nodes_removed
         assert routes == remotes.routes
         assert nodes == set(remotes.nodes)
-    present = [service for service in told.values() if service is not None]
+    present = [service for service in latest.values() if service is not None]
     assert len(routes) == len({each.address for service in present for each in service.remotes})
     assert set(routes.values()) <= nodes
     if not present:
@@ -45,8 +45,8 @@ def test_reused_address_keeps_its_route() -> None:
     remotes = Remotes()
     remotes.change({"old": Service("old", "old", remotes=(Remote("10.0.1.5", "192.0.2.1"),))})
     remotes.change({"new": Service("new", "new", remotes=(Remote("10.0.1.5", "192.0.2.2"),))})
-    difference = remotes.change({"old": None})
-    assert not difference.routes_gone
-    assert not difference.routes_set
+    delta = remotes.change({"old": None})
+    assert not delta.routes_removed
+    assert not delta.routes_set
     assert remotes.routes == {bytes((10, 0, 1, 5)): bytes((192, 0, 2, 2))}
     assert set(remotes.nodes) == {bytes((192, 0, 2, 2))}

@@ -17,7 +17,7 @@ from orch_network.addresses import IPV4, IPV6, parse_subnet
 from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.tables import change_elements
 from orch_network.datapath.task_link import link_name
-from orch_network.errors import Conflict, InvalidRequest, NetworkFailure
+from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.node import free_uplink, uplink_name
 from orch_network.kernel.nftables import NftBatch
 from orch_network.netd import parse_options
@@ -34,7 +34,7 @@ from orch_network.protocol import (
     read_task,
     to_json,
 )
-from orch_network.store import WantedStore
+from orch_network.store import DesiredStateStore
 
 VALUES = [
     (read_network, Network("n1", "stack_front", "10.0.1.0/24", "10.0.1.1", internal=True, mtu=1450)),
@@ -100,9 +100,9 @@ def test_invalid_dns_names_are_rejected(name: str) -> None:
 def test_errors_keep_their_kind_across_the_socket() -> None:
     """The client raises the same error class as the server, or the base class for an unknown kind."""
     with pytest.raises(Conflict, match="taken"):
-        protocol.read_answer({"error": {"kind": "conflict", "message": "taken"}})
-    with pytest.raises(NetworkFailure):
-        protocol.read_answer({"error": {"kind": "kernel", "message": "no"}})
+        protocol.read_response({"error": {"kind": "conflict", "message": "taken"}})
+    with pytest.raises(NetworkError):
+        protocol.read_response({"error": {"kind": "kernel", "message": "no"}})
 
 
 def test_a_message_above_the_limit_is_refused_by_its_sender() -> None:
@@ -143,15 +143,15 @@ def test_link_names_fit_the_kernel() -> None:
     assert all(len(name) <= 15 for name in {*names, link_name((1 << 31) - 1)})
 
 
-def _as_it_is(value: object) -> object:
+def _identity(value: object) -> object:
     return value
 
 
-def _store(folder: Path) -> WantedStore:
+def _store(directory: Path) -> DesiredStateStore:
     def refuse(line: str, failure: Exception) -> None:
         raise AssertionError(f"{line}: {failure}")
 
-    return WantedStore(str(folder), refuse)
+    return DesiredStateStore(str(directory), refuse)
 
 
 CHANGES = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.integers() | st.text(max_size=5)), max_size=30)
@@ -161,46 +161,46 @@ CHANGES = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.integers() |
 def test_journal_survives_a_torn_write(
     changes: list[tuple[str, object]],
     cut_bytes: int,
-    compacted: bool,  # noqa: FBT001 -- hypothesis gives it
+    compacted: bool,  # noqa: FBT001 -- passed by Hypothesis
 ) -> None:
     """After any changes and an incomplete last write, a new process loads the latest version of each object."""
-    with tempfile.TemporaryDirectory() as folder:
-        store = _store(Path(folder))
-        wanted: dict[str, object] = {}
+    with tempfile.TemporaryDirectory() as directory:
+        store = _store(Path(directory))
+        expected: dict[str, object] = {}
         for key, value in changes:
             if value is None:
                 store.remove("task", key)
-                wanted.pop(key, None)
+                expected.pop(key, None)
             else:
                 store.save("task", key, {key: value})
-                wanted[key] = value
+                expected[key] = value
         if compacted:
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("orch_network.store._WORTHWHILE_BYTES", 0)
+                patch.setattr("orch_network.store._MIN_COMPACTION_BYTES", 0)
                 store.compact()
         torn = b'task+a\t{"a":"never acknowledged"}\n'
-        journal = Path(folder, "journal")
+        journal = Path(directory, "journal")
         journal.write_bytes(journal.read_bytes() + torn[: min(cut_bytes, len(torn) - 1)])
         store.close()
-        again = _store(Path(folder))
-        assert list(again.load("task", _as_it_is)) == [{key: wanted[key]} for key in sorted(wanted)]
+        again = _store(Path(directory))
+        assert list(again.load("task", _identity)) == [{key: expected[key]} for key in sorted(expected)]
         again.save("task", "d", {"d": 1})
         again.close()
-        last = _store(Path(folder))
-        assert last.names() == [f"task+{key}" for key in sorted({*wanted, "d"})]
+        last = _store(Path(directory))
+        assert last.names() == [f"task+{key}" for key in sorted({*expected, "d"})]
         last.close()
 
 
 def test_a_damaged_line_is_reported_and_left_out(tmp_path: Path) -> None:
     """An unreadable object is reported and does not prevent the others from loading."""
     reported: list[str] = []
-    store = WantedStore(str(tmp_path), lambda line, _failure: reported.append(line))
+    store = DesiredStateStore(str(tmp_path), lambda line, _failure: reported.append(line))
     store.save("task", "a", {"x": 1})
     store.save("task", "b", {"x": 2})
     store.close()
     (tmp_path / "journal").write_bytes((tmp_path / "journal").read_bytes().replace(b'{"x":1}', b'{"x":\xff}'))
-    store = WantedStore(str(tmp_path), lambda line, _failure: reported.append(line))
-    assert list(store.load("task", _as_it_is)) == [{"x": 2}]
+    store = DesiredStateStore(str(tmp_path), lambda line, _failure: reported.append(line))
+    assert list(store.load("task", _identity)) == [{"x": 2}]
     assert reported == [f"task+a in {tmp_path}/journal"]
     store.clear()
     assert not tmp_path.exists()

@@ -17,7 +17,7 @@ from orch_network import limits
 from orch_network.counters import Counters
 from orch_network.datapath.task_namespace import ResolverSockets
 from orch_network.dns import message, zone
-from orch_network.dns.cache import KeptAnswers
+from orch_network.dns.cache import DnsCache
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.upstream import Upstream, UpstreamServers
 
@@ -37,35 +37,35 @@ class DnsView:
     may_forward: bool
     own_servers: UpstreamServers | None = None
     stack_id: str = ""
-    kept: KeptAnswers = field(init=False)
+    cache: DnsCache = field(init=False)
 
     def __post_init__(self) -> None:
-        self.kept = KeptAnswers(self.zones)
+        self.cache = DnsCache(self.zones)
 
 
 @dataclass(slots=True, eq=False)
-class _Served:
+class _TaskState:
     view: DnsView
     sockets: ResolverSockets
     connections: set[_TcpConnection] = field(default_factory=set)
 
 
-class Resolver:
+class DnsServer:
     """The DNS server for all tasks on the node."""
 
     def __init__(self, loop: Loop, upstream: Upstream, counters: Counters) -> None:
         self._loop = loop
         self._upstream = upstream
         self._counters = counters
-        self._served: dict[str, _Served] = {}
-        self._turn = 0
+        self._served: dict[str, _TaskState] = {}
+        self._rotation = 0
         self._buffer = bytearray(_QUERY_BYTES)
         self._view = memoryview(self._buffer)
         self.tcp_connections = 0
 
     def serve(self, view: DnsView, sockets: ResolverSockets) -> None:
         """Starts serving a task and takes ownership of its sockets."""
-        served = _Served(view, sockets)
+        served = _TaskState(view, sockets)
         self._served[view.task_id] = served
         self._loop.watch(sockets.udp.fileno(), lambda _events: self._on_udp(served))
         self._loop.watch(sockets.tcp.fileno(), lambda _events: self._on_accept(served))
@@ -87,7 +87,7 @@ class Resolver:
         served.sockets.close()
 
     # ---- UDP -------------------------------------------------------------------------------------------------------
-    def _on_udp(self, served: _Served) -> None:
+    def _on_udp(self, served: _TaskState) -> None:
         udp = served.sockets.udp
         for _ in range(_UDP_BURST):
             try:
@@ -99,12 +99,12 @@ class Resolver:
                 self._counters.dns("send_failed")
                 continue
             data = bytes(self._view[:size])
-            kept = served.view.kept.find(data, self._turn)
-            if kept is None:
-                self.answer(served.view, data, partial(self._send_udp, udp, client), by_tcp=False)
+            cached = served.view.cache.find(data, self._rotation)
+            if cached is None:
+                self.answer(served.view, data, partial(self._send_udp, udp, client), over_tcp=False)
                 continue
-            response, outcome = kept
-            self._turn += 1
+            response, outcome = cached
+            self._rotation += 1
             self._counters.dns(outcome)
             self._send_udp(udp, client, response)
 
@@ -115,7 +115,7 @@ class Resolver:
             self._counters.dns("send_failed")
 
     # ---- TCP -------------------------------------------------------------------------------------------------------
-    def _on_accept(self, served: _Served) -> None:
+    def _on_accept(self, served: _TaskState) -> None:
         try:
             client, _ = served.sockets.tcp.accept()
         except OSError:
@@ -129,20 +129,20 @@ class Resolver:
         _TcpConnection(self, self._loop, served, client)
 
     # ---- answers ---------------------------------------------------------------------------------------------------
-    def answer(self, view: DnsView, data: bytes, send: Callable[[bytes], None], *, by_tcp: bool) -> None:
+    def answer(self, view: DnsView, data: bytes, send: Callable[[bytes], None], *, over_tcp: bool) -> None:
         """Answers a query. ``send`` is called at most once, immediately or after the query has been forwarded."""
         try:
             query = message.parse_query(data)
         except message.MalformedMessage:
             self._counters.dns("malformed")
             return
-        limit = _QUERY_BYTES if by_tcp else None
+        limit = _QUERY_BYTES if over_tcp else None
         local = self._answer_locally(view, query, limit)
         if local is not None:
-            response, outcome, turning = local
+            response, outcome, round_robin_count = local
             self._counters.dns(outcome)
-            if turning and not by_tcp:
-                view.kept.keep(query, data, response, outcome, turning)
+            if round_robin_count and not over_tcp:
+                view.cache.put(query, data, response, outcome, round_robin_count)
             send(response)
             return
 
@@ -155,7 +155,7 @@ class Resolver:
             send(response)
 
         if view.may_forward or view.own_servers:
-            self._upstream.ask(view.task_id, query, data, reply, by_tcp=by_tcp, own=view.own_servers)
+            self._upstream.forward(view.task_id, query, data, reply, over_tcp=over_tcp, task_servers=view.own_servers)
         else:
             self._counters.dns("not_forwarded")
             send(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit))
@@ -167,9 +167,9 @@ class Resolver:
             The response, its outcome and the number of round-robin records (0 disables caching), or None if the name is
                 not local.
         """
-        refused = _refusal(query)
-        if refused:
-            return message.build_answer(query, refused, limit_bytes=limit), "refused", 0
+        rcode = _error_rcode(query)
+        if rcode:
+            return message.build_answer(query, rcode, limit_bytes=limit), "refused", 0
         if query.kind == message.TYPE_PTR:
             address = message.reverse_address(query.name)
             names = zone.reverse(view.zones, address) if address is not None else ()
@@ -179,20 +179,20 @@ class Resolver:
             return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", 1
         addresses = zone.lookup(view.zones, query.name, view.stack_id)
         if addresses is None:
-            return self._answer_servers(view, query, limit) if query.name.startswith("_") else None
+            return self._answer_srv(view, query, limit) if query.name.startswith("_") else None
         wants_ipv6 = query.kind == message.TYPE_AAAA or (query.kind == message.TYPE_ANY and not addresses.ipv4)
         kind, found = (message.TYPE_AAAA, addresses.ipv6) if wants_ipv6 else (message.TYPE_A, addresses.ipv4)
         if not found or query.kind not in (kind, message.TYPE_ANY):
             # The name exists but has no record of this type. Reply with NODATA instead of forwarding.
             return message.build_answer(query, message.NOERROR, limit_bytes=limit), "local_empty", 1
-        self._turn += 1
-        records = Records(kind, zone.rotated(found, self._turn), limits.DNS_TTL_S)
+        self._rotation += 1
+        records = Records(kind, zone.rotated(found, self._rotation), limits.DNS_TTL_S)
         return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", len(found)
 
     @staticmethod
-    def _answer_servers(view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
+    def _answer_srv(view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
         """Answers ``_PORT._PROTOCOL.SERVICE``. Unknown port names and services without tasks yield NXDOMAIN."""
-        found = zone.servers(view.zones, query.name, view.stack_id)
+        found = zone.srv_targets(view.zones, query.name, view.stack_id)
         if found is None:
             return None
         if not found:
@@ -202,14 +202,14 @@ class Resolver:
         data, additional = [], []
         for server in found:
             name = message.encode_name(server.name)
-            data.append(message.encode_server(server.port, name))
+            data.append(message.encode_srv(server.port, name))
             for kind, addresses in zip((message.TYPE_A, message.TYPE_AAAA), server.addresses, strict=True):
-                additional += [message.encode_record(name, kind, each, limits.DNS_TTL_S) for each in addresses]
+                additional += [message.encode_record(name, kind, address, limits.DNS_TTL_S) for address in addresses]
         records = Records(message.TYPE_SRV, data, limits.DNS_TTL_S, additional)
         return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", 1
 
 
-def _refusal(query: Query) -> int:
+def _error_rcode(query: Query) -> int:
     """Returns the response code for an unsupported query, or 0 if the query is supported."""
     if query.edns_version:
         return message.BADVERS
@@ -221,7 +221,7 @@ def _refusal(query: Query) -> int:
 class _TcpConnection:
     """A TCP client. Responses are sent in the order in which they become ready (RFC 7766, 6.2.1.1)."""
 
-    def __init__(self, resolver: Resolver, loop: Loop, served: _Served, client: socket.socket) -> None:
+    def __init__(self, resolver: DnsServer, loop: Loop, served: _TaskState, client: socket.socket) -> None:
         self._resolver = resolver
         self._loop = loop
         self._served = served
@@ -231,7 +231,7 @@ class _TcpConnection:
         served.connections.add(self)
         resolver.tcp_connections += 1
         loop.watch(client.fileno(), self._on_ready)
-        self._heard_at = time.monotonic()
+        self._last_read_at = time.monotonic()
         self._timer: Timer = loop.after(limits.DNS_TCP_IDLE_S, self._close_if_idle)
 
     def close(self) -> None:
@@ -246,9 +246,9 @@ class _TcpConnection:
         self._socket.close()
 
     def _close_if_idle(self) -> None:
-        left_s = self._heard_at + limits.DNS_TCP_IDLE_S - time.monotonic()
-        if left_s > 0:
-            self._timer = self._loop.after(left_s, self._close_if_idle)
+        remaining_s = self._last_read_at + limits.DNS_TCP_IDLE_S - time.monotonic()
+        if remaining_s > 0:
+            self._timer = self._loop.after(remaining_s, self._close_if_idle)
         else:
             self.close()
 
@@ -263,7 +263,7 @@ class _TcpConnection:
         if not chunk:
             self.close()
             return
-        self._heard_at = time.monotonic()
+        self._last_read_at = time.monotonic()
         self._received += chunk
         while len(self._received) >= 2 and not self._closed:
             length = int.from_bytes(self._received[:2], "big")
@@ -274,7 +274,7 @@ class _TcpConnection:
                 return
             data = bytes(self._received[2 : 2 + length])
             del self._received[: 2 + length]
-            self._resolver.answer(self._served.view, data, self._send, by_tcp=True)
+            self._resolver.answer(self._served.view, data, self._send, over_tcp=True)
 
     def _send(self, response: bytes) -> None:
         if self._closed:

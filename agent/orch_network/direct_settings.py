@@ -14,7 +14,7 @@ _MODES = {"macvlan": MACVLAN_MODES, "ipvlan": IPVLAN_MODES}
 
 
 @dataclass(frozen=True, slots=True)
-class Wire:
+class DirectSettings:
     """The driver (``kind``), host interface and mode of a direct network.
 
     ``parent`` can name a VLAN, as in ``eth0.10``.
@@ -25,15 +25,15 @@ class Wire:
     mode: str
 
 
-def read_wire(value: object, where: str) -> Wire | None:
+def read_direct_settings(value: object, where: str) -> DirectSettings | None:
     """Parses and validates the settings. Returns None for a routed network."""
     if value is None:
         return None
     fields = Fields(value, where)
-    wire = Wire(fields.text("kind"), fields.text("parent"), fields.text("mode"))
+    settings = DirectSettings(fields.text("kind"), fields.text("parent"), fields.text("mode"))
     fields.done()
-    if wire.kind not in _MODES or wire.mode not in _MODES[wire.kind]:
-        raise InvalidRequest(f"{where}: unknown driver {wire.kind!r} or mode {wire.mode!r}")
-    if not _LINK_NAME.match(wire.parent) or wire.parent in (".", ".."):
-        raise InvalidRequest(f"{where}: {wire.parent[:40]!r} is not a valid interface name")
-    return wire
+    if settings.kind not in _MODES or settings.mode not in _MODES[settings.kind]:
+        raise InvalidRequest(f"{where}: unknown driver {settings.kind!r} or mode {settings.mode!r}")
+    if not _LINK_NAME.match(settings.parent) or settings.parent in (".", ".."):
+        raise InvalidRequest(f"{where}: {settings.parent[:40]!r} is not a valid interface name")
+    return settings

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from orch_network.addresses import IPV4, IPV6
-from orch_network.host.port_reservations import PortClaims, PortKey
+from orch_network.host.port_reservations import PortKey, PortReservations
 
 HOST = "127.0.0.1"
 
@@ -28,14 +28,14 @@ def program() -> Iterator[tuple[subprocess.Popen[bytes], PortKey]]:
 def test_program_keeps_its_port_until_it_exits(program: tuple[subprocess.Popen[bytes], PortKey]) -> None:
     """The conflict names the program, and the port can be reserved after it exits."""
     running, key = program
-    claims = PortClaims()
-    assert not claims.take(key, [IPV4])
-    assert claims.refused == {key: f"cat (pid {running.pid})"}
-    assert claims.try_out(key) == f"cat (pid {running.pid})"
+    reservations = PortReservations()
+    assert not reservations.reserve(key, [IPV4])
+    assert reservations.conflicts == {key: f"cat (pid {running.pid})"}
+    assert reservations.probe(key) == f"cat (pid {running.pid})"
     running.communicate()
-    assert claims.take(key, [IPV4])
-    assert not claims.refused
-    claims.release(key)
+    assert reservations.reserve(key, [IPV4])
+    assert not reservations.conflicts
+    reservations.release(key)
 
 
 def test_no_program_gets_a_published_port() -> None:
@@ -45,23 +45,23 @@ def test_no_program_gets_a_published_port() -> None:
         with socket.create_connection(key[::2]) as client:
             server.accept()[0].close()
             client.recv(1)
-    claims = PortClaims()
-    assert claims.take(key, [IPV4]), "a connection that lingers is nobody's claim"
-    assert claims.try_out(key) == ""
+    reservations = PortReservations()
+    assert reservations.reserve(key, [IPV4]), "TIME_WAIT is not a conflict"
+    assert reservations.probe(key) == ""
     with pytest.raises(OSError) as caught:  # noqa: PT011
         socket.create_server(key[::2])
     assert caught.value.errno == errno.EADDRINUSE
-    claims.keep([])
+    reservations.retain([])
     socket.create_server(key[::2]).close()
 
 
 def test_non_local_address_is_not_a_conflict() -> None:
     """The port is published even though it cannot be bound, because the address may move to this node."""
     key = ("192.0.2.1", "udp", 53)
-    claims = PortClaims()
-    assert claims.take(key, [IPV4])
+    reservations = PortReservations()
+    assert reservations.reserve(key, [IPV4])
     with pytest.raises(OSError) as caught:  # noqa: PT011
-        claims.try_out(key)
+        reservations.probe(key)
     assert caught.value.errno == errno.EADDRNOTAVAIL
 
 
@@ -70,10 +70,10 @@ def test_unused_family_is_released() -> None:
     with socket.create_server((HOST, 0)) as server:
         number = server.getsockname()[1]
     key = ("", "tcp", number)
-    claims = PortClaims()
-    assert claims.take(key, [IPV4, IPV6])
+    reservations = PortReservations()
+    assert reservations.reserve(key, [IPV4, IPV6])
     with pytest.raises(OSError, match="in use"):
         socket.create_server(("::1", number), family=socket.AF_INET6)
-    assert claims.take(key, [IPV4])
+    assert reservations.reserve(key, [IPV4])
     socket.create_server(("::1", number), family=socket.AF_INET6).close()
-    claims.keep([])
+    reservations.retain([])

@@ -4,7 +4,7 @@ Each operation validates its input, writes the desired state to disk, and then c
 killed in between, the next one loads the desired state and repairs the kernel (see ``reconcile``).
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH103
 
 from __future__ import annotations
@@ -23,42 +23,39 @@ from orch_network import limits
 from orch_network.addresses import IPV6, family_of, parse_address
 from orch_network.counters import Counters
 from orch_network.datapath.address_family import Uplink
-from orch_network.datapath.direct_network import DirectNetworkContext, Segment, Wires
+from orch_network.datapath.direct_network import DirectNetwork, DirectNetworkContext, ParentInterfaces
 from orch_network.datapath.encryption import Encryption
 from orch_network.datapath.mtu import repair_mtus_at
 from orch_network.datapath.router import Router
-from orch_network.datapath.task_link import LinkPlace
+from orch_network.datapath.task_link import TaskLinkEnd
 from orch_network.datapath.task_namespace import (
     FreshNamespace,
+    InterfaceAddress,
     InterfacePlan,
     NamespacePool,
     ResolverSockets,
-    TaskAddress,
     configure_requests,
+    create_namespace,
     enable_ipv6,
     families,
-    make_namespace,
     update_routes,
 )
-from orch_network.dns.resolver import DnsView, Resolver
+from orch_network.dns.server import DnsServer, DnsView
 from orch_network.dns.upstream import UpstreamServers
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded, UnknownObject
-from orch_network.host.node import NodeSide, free_uplink, uplink_name
-from orch_network.host.publishing import Publishing
+from orch_network.host.node import HostNetwork, free_uplink, uplink_name
+from orch_network.host.publishing import PortPublisher
 from orch_network.kernel import netns, vxlan
 from orch_network.kernel.netlink import NetlinkSocket
 from orch_network.protocol import Network, Task
-from orch_network.proxy.desired import ProxyOrders
+from orch_network.proxy.config import ProxyConfigWriter
 from orch_network.server.cluster_subnets import ClusterSubnets
+from orch_network.server.flows import FlowFlusher
 from orch_network.server.services import Services
-from orch_network.store import WantedStore
+from orch_network.store import DesiredStateStore
 
 _REFILL_AFTER_S = 0.05
-_FORGET_AFTER_S = 0.1
-#: How long to wait for a removed backend's reply to a datagram, and how often to check.
-_ANSWER_S, _LOOK_S = 0.1, 0.005
-
 KIND_NETWORK, KIND_TASK = "network", "task"
 
 
@@ -67,11 +64,6 @@ class NetworkPaths:
     """The paths under the root directory."""
 
     root: str
-
-    @property
-    def wanted(self) -> str:
-        """The directory of the desired state journal."""
-        return f"{self.root}/wanted"
 
     @property
     def namespaces(self) -> str:
@@ -98,14 +90,14 @@ class NetworkController:
     def __init__(
         self,
         *,
-        places: NetworkPaths,
+        paths: NetworkPaths,
         loop: Loop,
-        store: WantedStore,
+        store: DesiredStateStore,
         keeper: FdStore,
-        resolver: Resolver,
+        resolver: DnsServer,
         counters: Counters,
     ) -> None:
-        self.places = places
+        self.paths = paths
         self.loop = loop
         self.store = store
         self.keeper = keeper
@@ -113,35 +105,34 @@ class NetworkController:
         self.counters = counters
         self.namespaces = netns.Namespaces()
         self.pool = NamespacePool(self.namespaces)
-        self.node = NodeSide()
-        self.wires = Wires()
-        self.encryption = Encryption(self.namespaces, places.encryption)
+        self.node = HostNetwork()
+        self.parents = ParentInterfaces()
+        self.encryption = Encryption(self.namespaces, paths.encryption)
         self.routers: dict[str, Router] = {}
         self.cluster_subnets = ClusterSubnets(store, self.routers)
         self.zones: dict[str, Zone] = {}
         self.tasks: dict[str, Task] = {}
-        self.services = Services(store, self.zones, find_router=self.router, forget_flows=self.forget_flows_soon)
-        self.publishing = Publishing(
+        self.flows = FlowFlusher(loop, self.routers, self.node, counters)
+        self.services = Services(store, self.zones, find_router=self.router, flush_flows=self.flows.schedule)
+        self.publisher = PortPublisher(
             store,
             self.node,
-            ProxyOrders(f"{places.root}/{limits.PROXY_FOLDER}", keeper),
+            ProxyConfigWriter(f"{paths.root}/{limits.PROXY_DIRECTORY}", keeper),
             self.routers,
             find_router=self.router,
-            forget_flows=self.forget_flows_soon,
+            flush_flows=self.flows.schedule,
         )
-        self._unsettled: list[tuple[Task, FreshNamespace]] = []
+        self._pending_attaches: list[tuple[Task, FreshNamespace]] = []
         self._refill: Timer | None = None
-        self._forgetting: Timer | None = None
-        self._patient_until = 0.0
-        os.makedirs(places.namespaces, mode=0o700, exist_ok=True)
+        os.makedirs(paths.namespaces, mode=0o700, exist_ok=True)
 
     # ---- networks --------------------------------------------------------------------------------------------------
     def network_set(self, network: Network) -> None:
         """Creates or updates a network. Its subnet, gateway, name and isolation are immutable."""
-        present = self.routers.get(network.id)
-        if present is not None:
-            if present.network != network and not self._update_network(present, network):
-                subnets = [text for text in (present.network.subnet, present.network.subnet6) if text]
+        current = self.routers.get(network.id)
+        if current is not None:
+            if current.network != network and not self._update_network(current, network):
+                subnets = [text for text in (current.network.subnet, current.network.subnet6) if text]
                 raise Conflict(
                     f"network {network.id} already exists with different settings ({', '.join(subnets)}); "
                     "remove it first"
@@ -153,7 +144,7 @@ class NetworkController:
             )
         uplink = free_uplink({router.uplink.index for router in self.routers.values()})
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": uplink.index})
-        router = self.make_router(network, uplink)
+        router = self.create_router(network, uplink)
         try:
             router.open(self.namespaces)
         except BaseException:
@@ -164,66 +155,68 @@ class NetworkController:
         self.zones[network.id] = Zone(network.name)
         try:
             self.node.connect(router)
-            self.complete_router(router)
+            self.repair_router(router)
         except BaseException:
-            self._forget_network(router)
+            self._remove_network(router)
             raise
 
     def _update_network(self, router: Router, network: Network) -> bool:
         """Applies new overlay settings and added subnets. Returns False if an immutable setting differs."""
-        present = router.network
-        carried = {name: getattr(present, name) for name in ("vni", "underlay", "vxlan_port", "mtu", "extra_subnets")}
-        if replace(network, **carried) != present:
+        current = router.network
+        mutable = {name: getattr(current, name) for name in ("vni", "underlay", "vxlan_port", "mtu", "extra_subnets")}
+        if replace(network, **mutable) != current:
             return False
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": router.uplink.index})
         router.update(network)
-        self.complete_router(router)
-        if network.extra_subnets != present.extra_subnets:
+        self.repair_router(router)
+        if network.extra_subnets != current.extra_subnets:
             for task_id in router.tasks:
                 if len(self.tasks[task_id].networks) > 1:
-                    update_routes(self.namespaces, self.places.task(task_id), self.plan(self.tasks[task_id]))
-        if network.mtu != present.mtu:
+                    update_routes(self.namespaces, self.paths.task(task_id), self.plan(self.tasks[task_id]))
+        if network.mtu != current.mtu:
             self.node.repair_uplinks(self.routers.values())
             for task_id in router.tasks:
-                repair_mtus_at(self.namespaces, self.places.task(task_id), self.wanted_mtus(self.tasks[task_id]))
+                repair_mtus_at(self.namespaces, self.paths.task(task_id), self.desired_mtus(self.tasks[task_id]))
         return True
 
-    def wanted_mtus(self, task: Task) -> dict[str, int]:
+    def desired_mtus(self, task: Task) -> dict[str, int]:
         """Returns the MTU of each of a task's links by name. Links on direct networks keep their MTU."""
-        routers = zip(self.plan(task), (self.routers[each.network_id] for each in task.networks), strict=True)
+        routers = zip(
+            self.plan(task), (self.routers[attachment.network_id] for attachment in task.networks), strict=True
+        )
         return {plan.name: router.network.mtu for plan, router in routers if router.network.wire is None}
 
-    def make_router(self, network: Network, uplink: Uplink) -> Router:
+    def create_router(self, network: Network, uplink: Uplink) -> Router:
         """Returns an unopened router for a network."""
-        path, link_name = self.places.router(network.id), uplink_name(self.places.root, network.id)
+        path, link_name = self.paths.router(network.id), uplink_name(self.paths.root, network.id)
         if network.wire is not None:
-            around = DirectNetworkContext(self.wires, self.namespaces, self.places.task)
-            return Segment(network, uplink, path, link_name, around)
+            context = DirectNetworkContext(self.parents, self.namespaces, self.paths.task)
+            return DirectNetwork(network, uplink, path, link_name, context)
         return Router(network, uplink, path, link_name)
 
-    def complete_router(self, router: Router) -> list[tuple[str, str]]:
+    def repair_router(self, router: Router) -> list[tuple[str, str]]:
         """Repairs a router, including its VXLAN device. Returns the repairs as (kind, detail)."""
-        found: list[tuple[str, str]] = []
+        repairs: list[tuple[str, str]] = []
         router.block_subnets(self.cluster_subnets.subnets)
-        carrier = self._encrypting_carrier(router)
-        if router.lacks_overlay():
-            self.node.carry(router, carrier)
-            found.append(("overlay-link", f"the VXLAN device of network {router.network.name} was missing"))
+        vxlan_netlink = self._encryption_netlink(router)
+        if router.needs_vxlan():
+            self.node.create_vxlan(router, vxlan_netlink)
+            repairs.append(("overlay-link", f"the VXLAN device of network {router.network.name} was missing"))
         with self.namespaces.inside(router.fd):
             for link_name in (limits.ROUTER_UPLINK, limits.OVERLAY_LINK):
                 name = f"ipv4/conf/{link_name}/rp_filter"
                 if netns.read_sysctl(name) not in ("0", ""):
                     netns.write_sysctl(name, "0")
-        return found + router.repair(self.namespaces)
+        return repairs + router.repair(self.namespaces)
 
-    def _encrypting_carrier(self, router: Router) -> NetlinkSocket | None:
+    def _encryption_netlink(self, router: Router) -> NetlinkSocket | None:
         """Returns the netlink socket for creating an encrypted network's VXLAN device, or None for other networks."""
-        wanted = router.overlay.wanted
-        if wanted is None or not router.network.encrypted:
+        desired = router.overlay.desired
+        if desired is None or not router.network.encrypted:
             return None
         largest = max(other.network.mtu for other in (router, *self.routers.values()) if other.network.encrypted)
-        mtu = largest + vxlan.overhead_bytes(family_of(wanted.local))
-        return self.encryption.carrier(wanted.local, wanted.port + 1, mtu)
+        mtu = largest + vxlan.overhead_bytes(family_of(desired.local))
+        return self.encryption.vxlan_netlink(desired.local, desired.port + 1, mtu)
 
     def network_remove(self, network_id: str) -> None:
         """Removes a network and its services, if it exists. Raises Conflict while tasks or ports use it."""
@@ -236,17 +229,17 @@ class NetworkController:
             )
         if router.ports:
             raise Conflict(f"network {network_id} has {len(router.ports)} published ports: remove them first")
-        self._forget_network(router)
+        self._remove_network(router)
 
-    def _forget_network(self, router: Router) -> None:
+    def _remove_network(self, router: Router) -> None:
         network_id = router.network.id
-        self.services.forget_network(router)
+        self.services.remove_network(router)
         self.store.remove(KIND_NETWORK, network_id)
-        self.pool.forget(network_id)
+        self.pool.discard(network_id)
         self.routers.pop(network_id, None)
         self.zones.pop(network_id, None)
         self.node.disconnect(router.link_name)
-        router.leave_node()
+        router.release_host_resources()
         router.close()
         netns.release(router.path)
 
@@ -263,13 +256,13 @@ class NetworkController:
 
         Repeating the call with the same values has no effect. The caller must call ``finish_attaches`` afterwards.
         """
-        began = time.monotonic()
-        present = self.tasks.get(task.task_id)
-        if present is not None:
+        started = time.monotonic()
+        current = self.tasks.get(task.task_id)
+        if current is not None:
             # Earlier versions did not record the stack.
-            if replace(present, stack_id=task.stack_id) != task:
+            if replace(current, stack_id=task.stack_id) != task:
                 raise Conflict(f"task {task.task_id} is attached with different addresses: detach it first")
-            return self.places.task(task.task_id)
+            return self.paths.task(task.task_id)
         self._check_task(task)
         plan = self.plan(task)
         self.store.save(KIND_TASK, task.task_id, task)
@@ -282,7 +275,7 @@ class NetworkController:
                 self.store.remove(KIND_TASK, task.task_id)
                 raise
             # The pooled namespace's link was deleted externally. Retry with a new namespace.
-            fresh = make_namespace(self.namespaces)
+            fresh = create_namespace(self.namespaces)
             try:
                 self._build(task, plan, fresh)
             except BaseException:
@@ -290,25 +283,25 @@ class NetworkController:
                 self.store.remove(KIND_TASK, task.task_id)
                 raise
         self.tasks[task.task_id] = task
-        self._unsettled.append((task, fresh))
-        self.counters.attach.add(time.monotonic() - began)
-        return self.places.task(task.task_id)
+        self._pending_attaches.append((task, fresh))
+        self.counters.attach.add(time.monotonic() - started)
+        return self.paths.task(task.task_id)
 
-    def settle_attached(self) -> None:
+    def finish_attaches(self) -> None:
         """Does the attach work that can wait until after the response. Early DNS queries queue in the sockets."""
-        while self._unsettled:
-            task, fresh = self._unsettled.pop()
+        while self._pending_attaches:
+            task, fresh = self._pending_attaches.pop()
             fresh.release()
-            self.serve_names(task, fresh.sockets)
+            self.serve_dns(task, fresh.sockets)
             if task.networks:
-                self.pool.expect(self.routers[task.networks[0].network_id])
+                self.pool.mark_used(self.routers[task.networks[0].network_id])
         self.refill_pool()
 
     def _undo(self, task: Task, fresh: FreshNamespace) -> None:
         for address in task.networks:
             self.routers[address.network_id].detach(task.task_id)
         fresh.close()
-        netns.release(self.places.task(task.task_id))
+        netns.release(self.paths.task(task.task_id))
 
     def refill_pool(self) -> None:
         """Refills the pool once attaches pause, so that creating namespaces does not delay requests."""
@@ -325,12 +318,12 @@ class NetworkController:
             raise NetworkLimitExceeded(
                 f"this node has reached its limit of {limits.MAX_TASKS} attached tasks; detach some first"
             )
-        for each in task.networks:
-            router = self.router(each.network_id)
-            for text in filter(None, (each.address, each.address6)):
+        for attachment in task.networks:
+            router = self.router(attachment.network_id)
+            for text in filter(None, (attachment.address, attachment.address6)):
                 address = parse_address(text, "address")
-                side = router.side(address)
-                if side is None or address in (side.gateway, side.subnet.network):
+                state = router.state_for(address)
+                if state is None or address in (state.gateway, state.subnet.network):
                     raise InvalidRequest(
                         f"address {text} of task {task.task_id} is not a valid task address in "
                         f"{router.subnets} of network {router.network.name}; allocate another address"
@@ -340,17 +333,19 @@ class NetworkController:
                     raise Conflict(f"address {text} belongs to task {holder}: detach that task first")
 
     def _build(self, task: Task, plan: Sequence[InterfacePlan], fresh: FreshNamespace) -> None:
-        netns.keep(fresh.fd, self.places.task(task.task_id))
-        for each, where in zip(plan, task.networks, strict=True):
-            router = self.routers[where.network_id]
+        netns.pin(fresh.fd, self.paths.task(task.task_id))
+        for interface, attachment in zip(plan, task.networks, strict=True):
+            router = self.routers[attachment.network_id]
             spare = fresh.spare if router is fresh.router else 0
-            router.attach(task.task_id, each.addresses, LinkPlace(each.name, each.index, fresh.fd), spare)
+            router.attach(
+                task.task_id, interface.addresses, TaskLinkEnd(interface.name, interface.index, fresh.fd), spare
+            )
         if fresh.router is None or len(plan) > 1:
             self.enable_ipv6(plan, fresh.fd)
-        fresh.link.execute(configure_requests(plan, linked_ahead=fresh.router is not None))
-        for where in task.networks:
-            router = self.routers[where.network_id]
-            if router.links_ahead and router is not fresh.router:  # a veth pair that was created just now
+        fresh.link.execute(configure_requests(plan, prelinked=fresh.router is not None))
+        for attachment in task.networks:
+            router = self.routers[attachment.network_id]
+            if router.supports_prelinking and router is not fresh.router:  # a veth pair that was created just now
                 router.activate_link(router.tasks[task.task_id].index)
 
     def enable_ipv6(self, plan: Sequence[InterfacePlan], namespace_fd: int) -> None:
@@ -361,38 +356,38 @@ class NetworkController:
 
     def plan(self, task: Task) -> list[InterfacePlan]:
         """Returns a task's interfaces. If the default network lacks a family, another one gets its default route."""
-        routers = [self.routers[each.network_id] for each in task.networks]
+        routers = [self.routers[attachment.network_id] for attachment in task.networks]
         order = sorted(routers, key=lambda each: (each.network.id != task.default_network, each.network.internal))
-        defaults = {family: each for each in reversed(order) for family in each.families}
+        defaults = {family: router for router in reversed(order) for family in router.families}
         return [
             InterfacePlan(
                 position,
                 tuple(
-                    TaskAddress(
+                    InterfaceAddress(
                         parse_address(text, "address"),
-                        side.subnet,
-                        is_default=defaults[side.family] is router,
-                        wire_gateway=router.wire_gateway(side),
-                        extra_subnets=side.extra_subnets,
+                        state.subnet,
+                        is_default=defaults[state.family] is router,
+                        lan_gateway=router.lan_gateway(state),
+                        extra_subnets=state.extra_subnets,
                     )
-                    for side in router.sides
-                    if (text := side.family.pick(each.address, each.address6))
+                    for state in router.family_states
+                    if (text := state.family.pick(attachment.address, attachment.address6))
                 ),
             )
-            for position, (each, router) in enumerate(zip(task.networks, routers, strict=True))
+            for position, (attachment, router) in enumerate(zip(task.networks, routers, strict=True))
         ]
 
-    def serve_names(self, task: Task, sockets: ResolverSockets) -> None:
+    def serve_dns(self, task: Task, sockets: ResolverSockets) -> None:
         """Starts answering a task's DNS queries."""
         ordered = sorted(task.networks, key=lambda each: each.network_id != task.default_network)
-        zones = [self.zones[each.network_id] for each in ordered]
-        may_forward = any(not self.routers[each.network_id].network.internal for each in ordered)
-        path = self.places.task(task.task_id)
+        zones = [self.zones[attachment.network_id] for attachment in ordered]
+        may_forward = any(not self.routers[attachment.network_id].network.internal for attachment in ordered)
+        path = self.paths.task(task.task_id)
         own = UpstreamServers(task.resolvers, partial(self.namespaces.open_socket, path)) if task.resolvers else None
         self.resolver.serve(DnsView(task.task_id, zones, may_forward, own, task.stack_id), sockets)
-        self.loop.soon(lambda: self._hand_over(task.task_id))
+        self.loop.soon(lambda: self._store_sockets(task.task_id))
 
-    def _hand_over(self, task_id: str) -> None:
+    def _store_sockets(self, task_id: str) -> None:
         sockets = self.resolver.sockets_of(task_id)
         if sockets is not None:
             self.keeper.put(f"dns-udp+{task_id}", [sockets.udp.fileno()])
@@ -400,63 +395,31 @@ class NetworkController:
 
     def detach(self, task_id: str) -> None:
         """Releases all references to a task's namespace. The kernel removes the links later, in batches."""
-        began = time.monotonic()
+        started = time.monotonic()
         task = self.tasks.get(task_id)
         if task is None:
             return
         self.store.remove(KIND_TASK, task_id)
         del self.tasks[task_id]
         failure: KernelError | None = None
-        for each in task.networks:
+        for attachment in task.networks:
             try:
-                self.routers[each.network_id].detach(task_id)
-            except KernelError as found:
-                failure = found
+                self.routers[attachment.network_id].detach(task_id)
+            except KernelError as error:
+                failure = error
         self.resolver.stop(task_id)
         self.keeper.drop(f"dns-udp+{task_id}")
         self.keeper.drop(f"dns-tcp+{task_id}")
-        netns.release(self.places.task(task_id))
-        self.forget_flows_soon()
-        self.counters.detach.add(time.monotonic() - began)
+        netns.release(self.paths.task(task_id))
+        self.flows.schedule()
+        self.counters.detach.add(time.monotonic() - started)
         if failure is not None:
             raise failure
 
-    # ---- connections -----------------------------------------------------------------------------------------------
-    def forget_flows_soon(self) -> None:
-        """Schedules a flush of stale conntrack entries.
 
-        Changes are batched because a scan takes milliseconds: all namespaces share one conntrack table.
-        """
-        if self._forgetting is None:
-            self._forgetting = self.loop.after(_FORGET_AFTER_S, self._forget_stale_flows)
-            self._patient_until = time.monotonic() + _FORGET_AFTER_S + _ANSWER_S
-
-    def settle_flows(self) -> bool:
-        """Runs any scheduled flush immediately.
-
-        Returns:
-            True if the flush is complete, or False if a flow is kept a little longer because its reply is in flight.
-        """
-        if self._forgetting is not None:
-            self._forgetting.cancel()
-            self._forget_stale_flows()
-        return self._forgetting is None
-
-    def _forget_stale_flows(self) -> None:
-        self._forgetting = None  # reset first, so that the next change retries after a kernel error
-        spared = 0
-        for router in self.routers.values():
-            for side, forgotten in router.forget_stale_flows(spare_unanswered=time.monotonic() < self._patient_until):
-                self.counters.flows_forgotten += forgotten.count
-                self.node.forget_flows(side.family, forgotten.directions, side.uplink_address)
-                spared += forgotten.spared
-        if spared:
-            self._forgetting = self.loop.after(_LOOK_S, self._forget_stale_flows)
-
-
-def adopt_sockets(kept: dict[str, int], task_id: str) -> ResolverSockets | None:
+def adopt_sockets(inherited_fds: dict[str, int], task_id: str) -> ResolverSockets | None:
     """Returns a task's DNS sockets from the descriptors that the keeper held, or None if either is missing."""
-    udp, tcp = kept.pop(f"dns-udp+{task_id}", None), kept.pop(f"dns-tcp+{task_id}", None)
+    udp, tcp = inherited_fds.pop(f"dns-udp+{task_id}", None), inherited_fds.pop(f"dns-tcp+{task_id}", None)
     if udp is not None and tcp is not None:
         sockets = ResolverSockets(socket.socket(fileno=udp), socket.socket(fileno=tcp))
         sockets.udp.setblocking(False)  # noqa: FBT003 -- the standard library's signature

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FIREWALL, FRONT, ask, inside, service, tool, udp_socket, until
+from network.netlab import FIREWALL, FRONT, call_echo, inside, service, tool, udp_socket, until
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort, Task, TaskAddress
@@ -42,10 +42,10 @@ def _site(lab: Lab, net: NetworkClient) -> None:
     lab.serve(lab.client_path, "lan", 80)
 
 
-def answer(path: str, address: str, port: int, timeout_s: float = 3.0) -> str:
+def server_name(path: str, address: str, port: int, timeout_s: float = 3.0) -> str:
     """Returns the name of the server that responds, or "" if none does."""
     with contextlib.suppress(OSError):
-        return ask(path, address, port, timeout_s)["name"]
+        return call_echo(path, address, port, timeout_s)["name"]
     return ""
 
 
@@ -59,18 +59,18 @@ def test_packets_for_other_networks_do_not_reach_the_lan(
     for address in (used, unused):
         tool(lab.client_path, "ip", "address", "add", address, "dev", "lo")
     client = lab.task_path("client")
-    assert answer(client, used, 80) == "lan"
+    assert server_name(client, used, 80) == "lan"
     net.subnets_set([subnet, DUAL.subnet, DUAL.subnet6])
-    assert (answer(client, used, 80), answer(client, unused, 80)) == ("", "lan")
+    assert (server_name(client, used, 80), server_name(client, unused, 80)) == ("", "lan")
     assert net.reconcile() == []
     lab.kill()
     lab.start()
     with lab.connect() as restarted:
         restarted.network_set(replace(DUAL, id="later", name="later"))
         later = restarted.attach(Task("later", (TaskAddress("later", *WEB),), "later"))
-        assert (answer(client, used, 80), answer(later, used, 80)) == ("", "")
+        assert (server_name(client, used, 80), server_name(later, used, 80)) == ("", "")
         restarted.subnets_set([])
-        assert answer(client, used, 80) == "lan"
+        assert server_name(client, used, 80) == "lan"
         assert restarted.reconcile() == []
 
 
@@ -78,8 +78,8 @@ def test_overlapping_subnets_do_not_block_neighbours_or_clients(lab: Lab, net: N
     """Tasks of the same network and outside clients are served even if another network contains their addresses."""
     lab.serve(lab.task_path("web"), "web", 80)
     net.subnets_set(["10.0.1.0/28", "fd00:1::/120", "192.0.2.0/24", "2001:db8::/64"])
-    assert {answer(lab.task_path("client"), address, 80) for address in (*WEB, VIP)} == {"web"}
-    assert {answer(lab.client_path, address, 8080) for address in (lab.NODE_ADDRESS, NODE6)} == {"web"}
+    assert {server_name(lab.task_path("client"), address, 80) for address in (*WEB, VIP)} == {"web"}
+    assert {server_name(lab.client_path, address, 8080) for address in (lab.NODE_ADDRESS, NODE6)} == {"web"}
 
 
 def test_the_shipped_firewall_passes_what_orch_needs(lab: Lab, net: NetworkClient) -> None:
@@ -90,11 +90,11 @@ def test_the_shipped_firewall_passes_what_orch_needs(lab: Lab, net: NetworkClien
     for _ in range(2):
         tool(lab.node_path, "nft", "-f", FIREWALL)
     for node, lan in ((lab.NODE_ADDRESS, lab.CLIENT_ADDRESS), (NODE6, LAN6)):
-        assert {answer(path, node, 8080) for path in (lab.client_path, lab.task_path("client"))} == {"web"}
-        assert answer(lab.task_path("client"), lan, 80) == "lan"
-        assert {answer(lab.client_path, node, port) for port in (2377, 2378)} == {"node"}
-        assert not answer(lab.client_path, node, 9000, timeout_s=0.1)
-    assert answer(lab.node_path, "127.0.0.1", 8080) == "web"
+        assert {server_name(path, node, 8080) for path in (lab.client_path, lab.task_path("client"))} == {"web"}
+        assert server_name(lab.task_path("client"), lan, 80) == "lan"
+        assert {server_name(lab.client_path, node, port) for port in (2377, 2378)} == {"node"}
+        assert not server_name(lab.client_path, node, 9000, timeout_s=0.1)
+    assert server_name(lab.node_path, "127.0.0.1", 8080) == "web"
     assert "node-table" not in json.dumps(net.stats())
 
 
@@ -104,7 +104,7 @@ def test_a_flushed_ruleset_is_restored_before_the_periodic_check(lab: Lab) -> No
     for _ in range(3):
         tool(lab.node_path, "nft", f'flush ruleset; include "{FIREWALL}"')
         until(
-            lambda: all(answer(lab.client_path, node, 8080, 0.2) for node in (lab.NODE_ADDRESS, NODE6)),
+            lambda: all(server_name(lab.client_path, node, 8080, 0.2) for node in (lab.NODE_ADDRESS, NODE6)),
             limits.RECONCILE_EVERY_S / 3,
         )
 

@@ -7,17 +7,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, addresses, ask, need_kind, resolve, service, task, tool, until
+from network.netlab import FRONT, addresses, call_echo, require_link_type, resolve, service, task, tool, until
 from orch_network.client import NetworkClient
-from orch_network.errors import Conflict, NetworkFailure
+from orch_network.direct_settings import DirectSettings
+from orch_network.errors import Conflict, NetworkError
 from orch_network.protocol import Network, Task, TaskAddress
-from orch_network.wire import Wire
 
 if TYPE_CHECKING:
     from network.conftest import Lab
 
-LAN = Network("lan", "lan", "192.0.2.0/24", "192.0.2.2", mtu=65535, wire=Wire("macvlan", "out0", "bridge"))
-VLAN = Network("vlan", "vlan", "198.51.100.0/24", "198.51.100.1", mtu=65535, wire=Wire("macvlan", "out0.7", "bridge"))
+LAN = Network("lan", "lan", "192.0.2.0/24", "192.0.2.2", mtu=65535, wire=DirectSettings("macvlan", "out0", "bridge"))
+VLAN = Network(
+    "vlan", "vlan", "198.51.100.0/24", "198.51.100.1", mtu=65535, wire=DirectSettings("macvlan", "out0.7", "bridge")
+)
 
 
 def links(path: str) -> str:
@@ -32,20 +34,22 @@ def test_tasks_join_the_lan(lab: Lab, net: NetworkClient) -> None:
     net.services_set("lan", [service("web", "", ("a", "192.0.2.50"), ("b", "192.0.2.51"))])
     lab.serve(lab.task_path("b"), "b", 80)
     lab.serve(lab.client_path, "outside", 80)
-    assert ask(first, "192.0.2.51", 80) == {"name": "b", "client": "192.0.2.50"}
-    assert ask(first, "192.0.2.2", 80) == {"name": "outside", "client": "192.0.2.50"}
-    assert ask(lab.client_path, "192.0.2.51", 80) == {"name": "b", "client": "192.0.2.2"}
+    assert call_echo(first, "192.0.2.51", 80) == {"name": "b", "client": "192.0.2.50"}
+    assert call_echo(first, "192.0.2.2", 80) == {"name": "outside", "client": "192.0.2.50"}
+    assert call_echo(lab.client_path, "192.0.2.51", 80) == {"name": "b", "client": "192.0.2.2"}
     assert addresses(resolve(first, "web")) == ["192.0.2.50", "192.0.2.51"]
     assert "default via 192.0.2.2" in tool(first, "ip", "route")
 
 
 def test_internal_network_has_no_default_route(lab: Lab, net: NetworkClient) -> None:
     """A task on an internal network reaches its LAN neighbours but has no default route."""
-    inner = Network("in", "in", "192.0.2.0/24", "192.0.2.2", internal=True, wire=Wire("macvlan", "out0", "bridge"))
+    inner = Network(
+        "in", "in", "192.0.2.0/24", "192.0.2.2", internal=True, wire=DirectSettings("macvlan", "out0", "bridge")
+    )
     net.network_set(inner)
     path = net.attach(Task("a", (TaskAddress("in", "192.0.2.50"),)))
     lab.serve(lab.client_path, "outside", 80)
-    assert ask(path, "192.0.2.2", 80)["client"] == "192.0.2.50"
+    assert call_echo(path, "192.0.2.2", 80)["client"] == "192.0.2.50"
     assert "default" not in tool(path, "ip", "route", "show", "table", "all")
 
 
@@ -58,8 +62,8 @@ def test_task_on_a_direct_and_a_routed_network(lab: Lab, net: NetworkClient) -> 
     net.attach(task("b", "10.0.1.6"))
     lab.serve(lab.task_path("b"), "b", 80)
     lab.serve(lab.client_path, "outside", 80)
-    assert ask(path, "10.0.1.6", 80)["client"] == "10.0.1.5"
-    assert ask(path, "192.0.2.2", 80)["client"] == "192.0.2.50"
+    assert call_echo(path, "10.0.1.6", 80)["client"] == "10.0.1.5"
+    assert call_echo(path, "192.0.2.2", 80)["client"] == "192.0.2.50"
     assert not net.reconcile()
 
 
@@ -74,12 +78,12 @@ def test_an_address_is_free_when_its_task_is_detached(lab: Lab, net: NetworkClie
         lingering.kill()
     net.attach(task("b", "192.0.2.50", LAN))
     lab.serve(lab.task_path("b"), "b", 80)
-    assert ask(lab.client_path, "192.0.2.50", 80)["name"] == "b"
+    assert call_echo(lab.client_path, "192.0.2.50", 80)["name"] == "b"
 
 
 def test_vlan_is_created_and_removed_with_its_network(lab: Lab, net: NetworkClient) -> None:
     """A VLAN interface exists while a network needs it, across restarts. The operator's own VLANs are kept."""
-    need_kind("vlan")
+    require_link_type("vlan")
     for words in (
         ["link", "add", "link", "out0", "name", "out0.7", "type", "vlan", "id", "7"],
         ["addr", "add", "198.51.100.1/24", "dev", "out0.7"],
@@ -90,16 +94,16 @@ def test_vlan_is_created_and_removed_with_its_network(lab: Lab, net: NetworkClie
     net.network_set(VLAN)
     path = net.attach(task("a", "198.51.100.9", VLAN))
     lab.serve(lab.client_path, "outside", 80)
-    assert ask(path, "198.51.100.1", 80)["client"] == "198.51.100.9"
+    assert call_echo(path, "198.51.100.1", 80)["client"] == "198.51.100.9"
     lab.kill()
     lab.start()
     again = lab.connect()
     try:
         again.reconcile()
-        assert ask(path, "198.51.100.1", 80)["client"] == "198.51.100.9"
+        assert call_echo(path, "198.51.100.1", 80)["client"] == "198.51.100.9"
         tool(lab.node_path, "ip", "link", "delete", "out0.7")
         assert {repair["kind"] for repair in again.reconcile()} == {"task-link"}
-        assert ask(path, "198.51.100.1", 80)["client"] == "198.51.100.9"
+        assert call_echo(path, "198.51.100.1", 80)["client"] == "198.51.100.9"
         again.detach("a")
         again.network_remove("vlan")
     finally:
@@ -110,10 +114,10 @@ def test_vlan_is_created_and_removed_with_its_network(lab: Lab, net: NetworkClie
 
 def test_missing_parent_interface_is_reported(lab: Lab, net: NetworkClient) -> None:
     """The error names the missing interface, and the failed attach leaves nothing behind."""
-    net.network_set(Network("x", "x", "192.0.2.0/24", "192.0.2.2", wire=Wire("macvlan", "no0", "bridge")))
+    net.network_set(Network("x", "x", "192.0.2.0/24", "192.0.2.2", wire=DirectSettings("macvlan", "no0", "bridge")))
     with pytest.raises(Conflict, match="no interface no0"):
         net.attach(Task("a", (TaskAddress("x", "192.0.2.50"),), "x"))
     assert not net.reconcile()
-    with pytest.raises(NetworkFailure, match="unknown driver"):
-        net.network_set(Network("y", "y", "192.0.2.0/24", "192.0.2.2", wire=Wire("macvlan", "out0", "fast")))
+    with pytest.raises(NetworkError, match="unknown driver"):
+        net.network_set(Network("y", "y", "192.0.2.0/24", "192.0.2.2", wire=DirectSettings("macvlan", "out0", "fast")))
     assert lab.netd is not None

@@ -4,7 +4,7 @@ A port needs the proxy if its service uses the PROXY protocol, or for an address
 kernel cannot translate between families.
 """
 
-# pathlib is not loaded in this small process
+# pathlib is avoided to save memory.
 # ruff: noqa: PTH103, PTH105, PTH106, PTH108, PTH110, PTH123
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ class ProxiedPort:
         return f"listen+{self.host_ip or 'any'}+{self.published}"
 
 
-def read_ports(folder: str) -> tuple[ProxiedPort, ...]:
+def read_ports(directory: str) -> tuple[ProxiedPort, ...]:
     """Returns the configured ports. A missing file counts as empty.
 
     Raises:
         InvalidRequest: The file is malformed.
     """
     try:
-        with open(f"{folder}/{FILE_NAME}", encoding="utf-8") as file:
+        with open(f"{directory}/{FILE_NAME}", encoding="utf-8") as file:
             value = json.load(file)
     except FileNotFoundError:
         return ()
     except ValueError as failure:
-        raise InvalidRequest(f"{folder}/{FILE_NAME} is not JSON: {failure}") from failure
+        raise InvalidRequest(f"{directory}/{FILE_NAME} is not JSON: {failure}") from failure
     fields = Fields(value, FILE_NAME)
     ports = fields.objects("ports", limits.MAX_PORTS, _read_port)
     fields.done()
@@ -76,7 +76,7 @@ def _read_port(value: object, where: str) -> ProxiedPort:
     return port
 
 
-def proxied_at(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
+def proxy_addresses(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
     """Returns the host addresses on which the proxy listens for a port. An empty string means all addresses.
 
     Args:
@@ -89,52 +89,52 @@ def proxied_at(port: PublishedPort, families: Collection[Family]) -> tuple[str, 
         return ()
     if port.host_ip:
         return () if family_of(parse_address(port.host_ip, "host_ip")) in families else (port.host_ip,)
-    here = [IPV4, IPV6] if os.path.exists("/proc/net/if_inet6") else [IPV4]
-    return tuple(format_address(family.any_address) for family in here if family not in families)
+    host_families = [IPV4, IPV6] if os.path.exists("/proc/net/if_inet6") else [IPV4]
+    return tuple(format_address(family.any_address) for family in host_families if family not in families)
 
 
-def is_the_proxys(port: PublishedPort, families: Collection[Family]) -> bool:
+def is_fully_proxied(port: PublishedPort, families: Collection[Family]) -> bool:
     """Returns whether the proxy handles all addresses of a port, so that it needs no NAT rule."""
-    return port.host_ip in proxied_at(port, families)
+    return port.host_ip in proxy_addresses(port, families)
 
 
-class ProxyOrders:
+class ProxyConfigWriter:
     """The writer of the proxy's port list. It also tells the keeper whether to run the proxy."""
 
-    def __init__(self, folder: str, keeper: FdStore) -> None:
-        self._folder = folder
+    def __init__(self, directory: str, keeper: FdStore) -> None:
+        self._directory = directory
         self._keeper = keeper
-        self._told: tuple[ProxiedPort, ...] | None = None
+        self._written: tuple[ProxiedPort, ...] | None = None
 
-    def want(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+    def set_ports(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
         """Replaces the port list with those of the given ports that need the proxy."""
-        wanted = tuple(
+        desired = tuple(
             ProxiedPort(host_ip, port.published, port.proxy_protocol, _router_address(routers[port.network_id]))
             for port in sorted(ports, key=lambda each: each.key)
-            for host_ip in proxied_at(port, routers[port.network_id].families)
+            for host_ip in proxy_addresses(port, routers[port.network_id].families)
         )
-        if wanted == self._told or not (wanted or self._told or os.path.exists(self._folder)):
+        if desired == self._written or not (desired or self._written or os.path.exists(self._directory)):
             return
-        os.makedirs(self._folder, mode=0o700, exist_ok=True)
-        path = f"{self._folder}/{FILE_NAME}"
+        os.makedirs(self._directory, mode=0o700, exist_ok=True)
+        path = f"{self._directory}/{FILE_NAME}"
         with open(f"{path}.new", "w", encoding="utf-8") as file:
-            json.dump({"ports": [to_json(port) for port in wanted]}, file)
+            json.dump({"ports": [to_json(port) for port in desired]}, file)
         os.replace(f"{path}.new", path)
-        self._told = wanted
-        if wanted:
-            self._keeper.enable_process(limits.PROXY_WARD)
+        self._written = desired
+        if desired:
+            self._keeper.enable_process(limits.PROXY_PROCESS)
         else:
-            self._keeper.disable_process(limits.PROXY_WARD)
+            self._keeper.disable_process(limits.PROXY_PROCESS)
 
     def remove(self) -> None:
         """Stops the proxy and removes its files."""
-        self._keeper.disable_process(limits.PROXY_WARD)
-        self._told = None
+        self._keeper.disable_process(limits.PROXY_PROCESS)
+        self._written = None
         for name in (FILE_NAME, PROXY_VERSION_FILE):
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(f"{self._folder}/{name}")
+                os.unlink(f"{self._directory}/{name}")
         with contextlib.suppress(OSError):
-            os.rmdir(self._folder)
+            os.rmdir(self._directory)
 
 
 def _router_address(router: Router) -> str:

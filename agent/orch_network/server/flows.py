@@ -1,0 +1,56 @@
+"""Schedules the removal of conntrack entries that point to removed backends and tasks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from orch_kernel.loop import Loop, Timer
+from orch_network.counters import Counters
+from orch_network.datapath.router import Router
+from orch_network.host.node import HostNetwork
+
+#: Changes are batched for this long. A scan takes milliseconds, because all namespaces share one conntrack table.
+_DELAY_S = 0.1
+#: How long to wait for a removed backend's reply to a datagram, and how often to check.
+_REPLY_GRACE_S, _RETRY_S = 0.1, 0.005
+
+
+class FlowFlusher:
+    """A timer that flushes stale flows on the host and in all routers. ``routers`` is a live view by network ID."""
+
+    def __init__(self, loop: Loop, routers: Mapping[str, Router], node: HostNetwork, counters: Counters) -> None:
+        self._loop = loop
+        self._routers = routers
+        self._node = node
+        self._counters = counters
+        self._timer: Timer | None = None
+        self._grace_deadline = 0.0
+
+    def schedule(self) -> None:
+        """Schedules a flush unless one is already pending."""
+        if self._timer is None:
+            self._timer = self._loop.after(_DELAY_S, self._flush)
+            self._grace_deadline = time.monotonic() + _DELAY_S + _REPLY_GRACE_S
+
+    def flush_now(self) -> bool:
+        """Runs any pending flush immediately.
+
+        Returns:
+            True if the flush is complete, or False if a flow is kept a little longer because its reply is in flight.
+        """
+        if self._timer is not None:
+            self._timer.cancel()
+            self._flush()
+        return self._timer is None
+
+    def _flush(self) -> None:
+        self._timer = None  # reset first, so that the next change retries after a kernel error
+        spared = 0
+        for router in self._routers.values():
+            for state, flushed in router.flush_stale_flows(spare_unanswered=time.monotonic() < self._grace_deadline):
+                self._counters.flows_forgotten += flushed.count
+                self._node.flush_flows(state.family, flushed.directions, state.uplink_address)
+                spared += flushed.spared
+        if spared:
+            self._timer = self._loop.after(_RETRY_S, self._flush)
