@@ -4,7 +4,7 @@ AgentError
 ├── LinkLost      a local process (runtime, network) is unreachable; the operation may be retried
 ├── LinkRefused   a local process returned an error
 ├── TaskFailure   a task cannot continue; carries the message and reason to report
-├── RelayFailed   a relayed call cannot be served; carries the name of a gRPC status code
+└── RelayFailed   a relayed call cannot be served; carries the name of a gRPC status code
 """
 
 from __future__ import annotations
@@ -43,7 +43,3 @@ class RelayFailed(AgentError):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.code = code
-
-
-class NotInCluster(AgentError):
-    """Raised by the local API when the node's membership does not allow what was asked."""

@@ -22,8 +22,7 @@ from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
 from orch_agent.daemon.agent import NodePaths
 from orch_agent.daemon.api import DaemonService
-from orch_agent.daemon.bootstrap import founding_objects
-from orch_agent.daemon.bootstrap_trust import found_trust
+from orch_agent.daemon.bootstrap import found_trust, founding_objects
 from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode, NodeOptions
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
@@ -33,8 +32,7 @@ from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
 from orch_agent.network.data_path import own_address_of, refuse_port
-from orch_agent.rootless import outside
-from orch_agent.rootless.errors import RootlessError
+from orch_agent.rootless import RootlessError, outside
 from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 from orch_model.support import logs
 from orch_model.support.state_files import remove_file, write_file

@@ -62,8 +62,8 @@ class PacketLink:
         self.answers = 0
         #: The number of connections lost.
         self.losses = 0
-        self._on_event = on_event
-        self._on_connected = on_connected
+        self.on_event = on_event
+        self.on_connected = on_connected
         self._socket: socket.socket | None = None
         self._sequence = 0
         self._in_flight: dict[int, asyncio.Future[JsonObject]] = {}
@@ -89,8 +89,8 @@ class PacketLink:
                     continue
                 delay_s = RECONNECT_FIRST_S
                 try:
-                    if self._on_connected is not None:
-                        await self._on_connected()
+                    if self.on_connected is not None:
+                        await self.on_connected()
                     self._ready.set()
                     await self._lost.wait()
                 except LinkLost:
@@ -247,8 +247,8 @@ class PacketLink:
 
     def _dispatch(self, message: JsonObject) -> None:
         if "event" in message:
-            if self._on_event is not None:
-                self._on_event(message)
+            if self.on_event is not None:
+                self.on_event(message)
             return
         self.answers += 1
         future = self._in_flight.get(message.get("seq", 0))

@@ -10,7 +10,7 @@ from orch_agent.errors import LinkRefused
 from orch_agent.packet_client import PacketLink
 from orch_runtime import protocol
 from orch_runtime.config import compile_config
-from orch_runtime.errors import ContainerNotFound, InvalidConfig
+from orch_runtime.errors import ContainerNotFound
 from orch_runtime.plan import LimitsPlan, LogOptions, OverlayRootfs
 
 EXEC_SPARE_S = 10.0
@@ -73,20 +73,17 @@ class Runtime:
         Raises:
             InvalidConfig: the configuration is not valid.
         """
-        try:
-            plan = compile_config(
-                request.config,
-                rootfs=request.rootfs,
-                container_id=container_id,
-                log=request.log,
-                netns_path=request.netns_path,
-                user=request.user,
-                init=request.init,
-                stdin=request.stdin,
-                groups=request.groups,
-            )
-        except InvalidConfig as error:
-            raise LinkRefused(error.kind, str(error)) from error
+        plan = compile_config(
+            request.config,
+            rootfs=request.rootfs,
+            container_id=container_id,
+            log=request.log,
+            netns_path=request.netns_path,
+            user=request.user,
+            init=request.init,
+            stdin=request.stdin,
+            groups=request.groups,
+        )
         return view_of(protocol.parse_state(await self.link.call(protocol.OP_RUN, {"plan": plan}, repeat=True)))
 
     async def kill(self, container_id: str, number: int) -> None:

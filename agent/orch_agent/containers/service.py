@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Mapping
 from pathlib import Path
 
 from orch_agent.client_stream import ClientStream, Stream
@@ -33,7 +33,7 @@ class ContainerCalls:
     def __init__(
         self,
         runtime_socket: Path,
-        controllers: Callable[[], dict[str, TaskController]],
+        controllers: Mapping[str, TaskController],
     ) -> None:
         self._runtime_socket = runtime_socket
         self._controllers = controllers
@@ -49,7 +49,7 @@ class ContainerCalls:
         kind = call.WhichOneof("call")
         assert kind is not None
         task_id = getattr(call, kind).task_id
-        controller = self._controllers().get(task_id)
+        controller = self._controllers.get(task_id)
         if controller is None or controller.is_over:
             raise RelayFailed(
                 "NOT_FOUND", f"task {task_id} is no longer running on this node; check it with orch ps -a"
@@ -91,7 +91,7 @@ class ContainerCalls:
                 case _:
                     operation = names.OP_PAUSE if call.pause.paused else names.OP_RESUME
                     await conversation.call(operation, {"id": task_id})
-                    controller.note_pause(paused=call.pause.paused)
+                    controller.tracker.note_pause(paused=call.pause.paused)
                     await caller.say(calls.RelayOutput(result=calls.RelayResult()))
 
     @staticmethod

@@ -36,7 +36,7 @@ from orch_agent.network.peer_health import PeerWatch
 from orch_agent.network.sync import NetworkSync
 from orch_agent.observability.metrics import NodeCollector, serve_metrics
 from orch_agent.observability.stats import StatsReader
-from orch_agent.packet_client import JsonObject, PacketLink
+from orch_agent.packet_client import PacketLink
 from orch_agent.rootless.ports import PortForwarder
 from orch_agent.runtime import Runtime
 from orch_agent.session.calls import NodeCallHandler
@@ -64,7 +64,6 @@ from orch_network import limits as network_limits
 from orch_network import protocol
 from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
-from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto.types_pb2 import GenericResource
 from orch_proto.version import VERSION
@@ -138,7 +137,6 @@ class Agent:
         self._metrics_address = metrics_address
         description = describe_node(hostname, membership.data_path_address)
         self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
-        self._hostname = hostname
         self._images = ImageStore(places.state_dir / "images", sweep=False)  # `ImageCollection` sweeps it.
         uploads = places.state_dir / "uploads"
         files.remove_tree(uploads)  # Left over from interrupted uploads.
@@ -150,14 +148,11 @@ class Agent:
         self._runtime_link = PacketLink(
             "runtime",
             places.runtime_root / "runtime.sock",
-            on_event=self._runtime_event,
-            on_connected=self._runtime_connected,
             max_request_bytes=runtime_names.MAX_MESSAGE_BYTES,
         )
         self._network_link = PacketLink(
             "network",
             places.network_root / "network.sock",
-            on_connected=self._network_connected,
             max_request_bytes=network_limits.MAX_MESSAGE_BYTES,
         )
         self._runtime = Runtime(self._runtime_link)
@@ -196,24 +191,25 @@ class Agent:
             policies=places.policies,
             own_folders=(str(places.state_dir), str(places.run_dir)),
         )
-        self._managers = ManagerLine(membership.managers)
-        self._session = SessionClient(
-            node_id=membership.node_id,
-            managers=self._managers,
-            dial=dial,
-            describe=lambda: describe_node(
-                hostname,
-                data_path,
-                places.policies,
-                self._data_path.here.key,
-                places.generic_resources,
-                problems=self._health.problems,
+        self._group = asyncio.TaskGroup()
+        self._worker: Worker = Worker(
+            around=TaskContext(
+                node_id=membership.node_id,
+                runtime=self._runtime,
+                preparation=self._preparation,
+                records=self._records,
+                completions=Completions(places.state_dir / "completions"),
+                report=self._reporter.report,
             ),
+            preparation=self._preparation,
+            records=self._records,
             reporter=self._reporter,
-            handler=self,
-            applied=self._network.applied,
-            version=VERSION,
+            network=self._network,
+            group=self._group,
         )
+        self._runtime_link.on_event = self._worker.runtime_event
+        self._runtime_link.on_connected = self._worker.runtime_connected
+        self._network_link.on_connected = self._network.connected
         logins_socket = places.runtime_root / LOGINS_SOCKET
         self._build_logins = BuildLogins(membership.node_id, logins_socket, lambda: self._session.channel)
         self._builds = BuildServer(
@@ -239,7 +235,7 @@ class Agent:
             node=self._node,
             images=self._images,
             preparation=self._preparation,
-            controllers=lambda: self.worker.controllers,
+            controllers=self._worker.controllers,
             scratch=uploads,
             runtime_socket=places.runtime_root / "runtime.sock",
             workers=workers,
@@ -260,7 +256,27 @@ class Agent:
             snapshots=self._snapshots,
             tasks=self._tasks_alive,
         )
-        self.worker: Worker
+        self._managers = ManagerLine(membership.managers)
+        self._session: SessionClient = SessionClient(
+            node_id=membership.node_id,
+            managers=self._managers,
+            dial=dial,
+            describe=lambda: describe_node(
+                hostname,
+                data_path,
+                places.policies,
+                self._data_path.here.key,
+                places.generic_resources,
+                problems=self._health.problems,
+            ),
+            reporter=self._reporter,
+            worker=self._worker,
+            calls=self._calls,
+            relay=self._relay,
+            handler=self,
+            applied=self._network.applied,
+            version=VERSION,
+        )
 
     @property
     def session_connected(self) -> bool:
@@ -276,22 +292,7 @@ class Agent:
         """Runs until cancelled. Containers keep running afterwards."""
         stop_metrics: Callable[[], None] | None = None
         try:
-            async with asyncio.TaskGroup() as group:
-                self.worker = Worker(
-                    around=TaskContext(
-                        node_id=self._membership.node_id,
-                        runtime=self._runtime,
-                        preparation=self._preparation,
-                        records=self._records,
-                        completions=Completions(self._places.state_dir / "completions"),
-                        report=self._reporter.report,
-                    ),
-                    preparation=self._preparation,
-                    records=self._records,
-                    reporter=self._reporter,
-                    network=self._network,
-                    group=group,
-                )
+            async with self._group as group:
                 if self._metrics_address:
                     stop_metrics = serve_metrics(self._collector(), self._metrics_address)
                 group.create_task(self._runtime_link.run())
@@ -304,21 +305,21 @@ class Agent:
                 group.create_task(self._data_path.watch())
                 group.create_task(PeerWatch(self._network.peers, self._network.avoid).watch())
                 if self._places.slirp_socket is not None:
-                    group.create_task(self._forwarder(self._places.slirp_socket).run())
+                    forwarder = PortForwarder(
+                        self._places.slirp_socket, self._network.published, self._worker.note_unpublished
+                    )
+                    group.create_task(forwarder.run())
                 group.create_task(self._attend())
                 group.create_task(self._builds.run())
                 group.create_task(self._build_logins.run())
                 group.create_task(self._collection.run())
-                group.create_task(self.worker.sweep())
-                group.create_task(enforce_disk_limits(self.worker.controllers, self._snapshots))
-                group.create_task(self.worker.stand_in())
+                group.create_task(self._worker.sweep())
+                group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
+                group.create_task(self._worker.stand_in())
         finally:
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
             await self._image_workers.close()  # Otherwise systemd reports a leftover process.
-
-    def _forwarder(self, api: Path) -> PortForwarder:
-        return PortForwarder(api, self._network.published, self.worker.note_unpublished)
 
     def turn_to_managers_now(self) -> None:
         """Skips the session's current backoff because a manager has become available."""
@@ -326,8 +327,7 @@ class Agent:
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
         """Takes the node out of service; see `NodeShutdown.run`."""
-        await asyncio.sleep(0)  # `run` creates the worker, and may have been scheduled only just now
-        return await NodeShutdown(self.worker, self._session, self._reporter, self._network).run(reason, limit_s)
+        return await NodeShutdown(self._worker, self._session, self._reporter, self._network).run(reason, limit_s)
 
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
         """Stops the network process, the supervisor and the keeper, and removes their state. Returns any errors."""
@@ -341,22 +341,10 @@ class Agent:
 
     # ---- session handler ---------------------------------------------------------------------------
 
-    def assignments(self, received: dispatcher.AssignmentSet) -> None:
-        """Takes an assignment set."""
-        self.worker.assignments(received)
-
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
         """Applies the manager list and the Node object that arrive with a new session."""
         self.managers_changed(opened.managers)
         self._events.node_changed(opened.node)
-
-    def let_go(self, told: dispatcher.TrafficDrained) -> None:
-        """Some tasks may be stopped."""
-        self.worker.let_go(told)
-
-    def session_lost(self) -> None:
-        """The session has ended."""
-        self.worker.session_lost()
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
         """Updates the list of known managers."""
@@ -371,23 +359,6 @@ class Agent:
         """Handles an update of this node's Node object. Any effect on tasks arrives as assignments."""
         log.debug("node.changed", availability=node.spec.availability)
         self._events.node_changed(node)
-
-    async def call(self, call: calls.NodeCall) -> calls.NodeCallResult:
-        """Answers a small question."""
-        return await self._calls.answer(call)
-
-    async def relay(self, relay_id: str, channel: grpc.aio.Channel) -> None:
-        """Serves a long call."""
-        await self._relay.serve(relay_id, channel)
-
-    def _runtime_event(self, event: JsonObject) -> None:
-        self.worker.runtime_event(event)
-
-    async def _runtime_connected(self) -> None:
-        await self.worker.runtime_connected()
-
-    async def _network_connected(self) -> None:
-        await self._network.connected()
 
     async def _attend(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
@@ -406,20 +377,20 @@ class Agent:
         return self._data_path.here.key
 
     def _attached_tasks(self) -> list[str]:
-        return [task_id for task_id, controller in self.worker.controllers.items() if not controller.is_over]
+        return [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_over]
 
     def _needing_network(self) -> list[str]:
         return [*self._attached_tasks(), *self._doctor.task_ids]
 
     def _held(self) -> Holdings:
-        return self.worker.held
+        return self._worker.held
 
     def _collector(self) -> NodeCollector:
         return NodeCollector(
             loop=asyncio.get_running_loop(),
-            controllers=lambda: self.worker.controllers,
+            controllers=self._worker.controllers,
             stats=self._stats,
-            facts=lambda: self._session.facts,
+            facts=self._session.facts,
             certificate_ends_unix_ms=lambda: self._events.certificate_ends_unix_ms,
             network=self._network_link,
             image_bytes_freed=lambda: self._collection.freed_bytes,
@@ -428,14 +399,14 @@ class Agent:
     def _images_in_use(self) -> set[str]:
         return self._mount_points.image_ids() | {
             controller.image_id
-            for controller in list(self.worker.controllers.values())
+            for controller in list(self._worker.controllers.values())
             if controller.image_id and not controller.is_put_away
         }
 
     def _tasks_alive(self) -> set[str]:
-        return {task_id for task_id, controller in list(self.worker.controllers.items()) if not controller.is_put_away}
+        return {task_id for task_id, controller in list(self._worker.controllers.items()) if not controller.is_put_away}
 
     def _volume_users(self, volume: str) -> list[str]:
         # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
-        tasks = [controller.task for controller in list(self.worker.controllers.values()) if not controller.is_over]
+        tasks = [controller.task for controller in list(self._worker.controllers.values()) if not controller.is_over]
         return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))

@@ -178,7 +178,6 @@ class CertificateRenewer:
         self.source = IdentitySource(store, lambda error: log.error("identity.unreadable", why=error))
         #: A description of the last renewal failure. Cleared when a renewal succeeds.
         self.problem = ""
-        self.renewals = 0
 
     def renew_now(self) -> None:
         """Triggers a renewal as soon as possible."""
@@ -217,7 +216,6 @@ class CertificateRenewer:
             if renewed is not None:
                 await asyncio.to_thread(self._store.save, renewed)
                 self.problem = ""
-                self.renewals += 1
                 log.info(
                     "certificate.renewed",
                     node=renewed.name,

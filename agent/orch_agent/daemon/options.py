@@ -107,8 +107,8 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         default=allowed_by_environment(os.environ),
         type=_policy,
         metavar="POLICY",
-        help=f"what containers may have beyond their walls: {privileges.KNOWN_PRIVILEGES}; may be repeated; else what "
-        f"{ALLOW_VARIABLE} has, with spaces between",
+        help=f"allow containers a privilege: {privileges.KNOWN_PRIVILEGES}; may be repeated; adds to the "
+        f"space-separated list in {ALLOW_VARIABLE}",
     )
     parser.add_argument(
         "--userns",

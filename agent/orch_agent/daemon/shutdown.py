@@ -19,7 +19,7 @@ from orch_agent.host.processes import STOP_WAIT_S
 from orch_agent.host.systemd_notify import notify
 from orch_agent.network.sync import NetworkSync
 from orch_agent.session.client import FAREWELL_WAIT_S, SessionClient
-from orch_agent.task.controller import KILL_WAIT_S, LAST_GRACE_S
+from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_model.support import logs
@@ -100,7 +100,7 @@ class NodeShutdown:
                 task = objects.Task()
                 task.CopyFrom(controller.task)
                 task.desired_state = types.TASK_STATE_SHUTDOWN
-                controller.departure.let_go(at_once=False)
+                controller.departure.mark_drained(at_once=False)
                 controller.update(task)
         return all(controller.is_put_away for controller in controllers)
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
-from orch_agent.task.process import short_id
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
 from orch_model.support import logs
+from orch_model.templates.placeholders import short_id
 from orch_network import limits, protocol
 from orch_network.direct_settings import DirectSettings
 from orch_network.fields import is_name

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,7 +20,6 @@ from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host.description import memory_total_bytes
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import JsonObject, PacketLink
-from orch_agent.session.client import SessionFacts
 from orch_agent.task.controller import TaskController
 from orch_model.support import logs
 from orch_model.templates.placeholders import task_name
@@ -89,6 +88,16 @@ _NETWORK_SERIES = (
 )
 
 
+@dataclass(slots=True)
+class SessionFacts:
+    """The current status of the session, for metrics and the local API."""
+
+    connected: bool = False
+    sessions: int = 0
+    highest_term: int = 0
+    last_error: str = ""
+
+
 class NodeCollector(Collector):
     """Collects metrics during a scrape. Runs in the HTTP thread and submits asynchronous work to the event loop.
 
@@ -106,9 +115,9 @@ class NodeCollector(Collector):
         self,
         *,
         loop: asyncio.AbstractEventLoop,
-        controllers: Callable[[], dict[str, TaskController]],
+        controllers: Mapping[str, TaskController],
         stats: StatsReader,
-        facts: Callable[[], SessionFacts],
+        facts: SessionFacts,
         certificate_ends_unix_ms: Callable[[], int],
         network: PacketLink,
         image_bytes_freed: Callable[[], int],
@@ -127,7 +136,7 @@ class NodeCollector(Collector):
         yield _gauge("machine_cpu_cores", "Number of CPU cores on the node", len(os.sched_getaffinity(0)))
         memory_bytes = memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii"))
         yield _gauge("machine_memory_bytes", "Total memory on the node", memory_bytes)
-        facts = self._facts()
+        facts = self._facts
         yield _gauge("orch_agent_session_connected", "1 while the node has a session", int(facts.connected))
         yield _counter("orch_agent_sessions", "Sessions opened", facts.sessions)
         ends_s = self._certificate_ends_unix_ms() / 1000
@@ -152,7 +161,7 @@ class NodeCollector(Collector):
     def _tasks(self) -> Iterator[Metric]:
         states = GaugeMetricFamily("orch_agent_tasks", "Tasks on the node by observed state", labels=["state"])
         counts = {name.removeprefix("TASK_STATE_").lower(): 0 for name in types.TaskState.keys()}  # noqa: SIM118
-        for controller in list(self._controllers().values()):
+        for controller in list(self._controllers.values()):
             counts[types.TaskState.Name(controller.status.state).removeprefix("TASK_STATE_").lower()] += 1
         for state, count in counts.items():
             states.add_metric([state], count)
@@ -176,7 +185,7 @@ class NodeCollector(Collector):
             yield network
 
     def _labels(self, container_id: str) -> tuple[str, ...]:
-        controller = self._controllers().get(container_id)
+        controller = self._controllers.get(container_id)
         if controller is None:
             return (f"/orch/{container_id}", container_id, "", "", "", "")
         task = controller.task

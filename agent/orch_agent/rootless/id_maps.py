@@ -9,7 +9,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_agent.rootless.errors import RootlessError
+from orch_agent.rootless import RootlessError
 
 _MAP_WAIT_S = 10.0
 

@@ -14,8 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from orch_agent.rootless import id_maps, inside, slirp
-from orch_agent.rootless.errors import RootlessError
+from orch_agent.rootless import RootlessError, id_maps, inside, slirp
 from orch_kernel import KernelError, process
 
 NAMESPACES = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_agent.rootless.errors import RootlessError
+from orch_agent.rootless import RootlessError
 
 
 def state_dir(environment: Mapping[str, str]) -> Path:

@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from orch_agent.rootless.errors import RootlessError
+from orch_agent.rootless import RootlessError
 
 #: The addresses that slirp4netns(1) configures.
 GUEST_ADDRESS = "10.0.2.100"

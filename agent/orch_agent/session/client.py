@@ -10,14 +10,17 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Protocol
 
 import grpc
 
 from orch_agent.assignments import OutOfStep
+from orch_agent.observability.metrics import SessionFacts
+from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerLine
+from orch_agent.session.relay import RelayServer
 from orch_agent.worker.reporter import StatusReporter
+from orch_agent.worker.worker import Worker
 from orch_model.support import logs
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -37,43 +40,14 @@ _Stream = grpc.aio.StreamStreamCall[dispatcher.AgentMessage, dispatcher.ManagerM
 class SessionHandler(Protocol):
     """Receives the leader's updates about the node and the managers."""
 
-    def assignments(self, received: dispatcher.AssignmentSet) -> None:
-        """Takes an assignment set.
-
-        Raises:
-            OutOfStep: it does not continue from what is held.
-        """
-
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
         """Handles a new session. A COMPLETE assignment set follows."""
-
-    def let_go(self, told: dispatcher.TrafficDrained) -> None:
-        """Some tasks may be stopped: no node gives them new connections."""
-
-    def session_lost(self) -> None:
-        """The session has ended."""
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
         """Handles a list of all managers. An empty list carries no information."""
 
     def node_changed(self, node: objects.Node) -> None:
         """Handles an update of this node's Node object."""
-
-    async def call(self, call: node_calls.NodeCall) -> node_calls.NodeCallResult:
-        """Answers a small question."""
-
-    async def relay(self, relay_id: str, channel: grpc.aio.Channel) -> None:
-        """Opens a relay stream and serves what is asked on it."""
-
-
-@dataclass(slots=True)
-class SessionFacts:
-    """The current status of the session, for metrics and the local API."""
-
-    connected: bool = False
-    sessions: int = 0
-    highest_term: int = 0
-    last_error: str = ""
 
 
 class SessionClient:
@@ -101,6 +75,9 @@ class SessionClient:
         dial: Callable[[str], grpc.aio.Channel],
         describe: Callable[[], objects.NodeDescription],
         reporter: StatusReporter,
+        worker: Worker,
+        calls: NodeCallHandler,
+        relay: RelayServer,
         handler: SessionHandler,
         applied: Callable[[], Awaitable[str]],
         version: str,
@@ -112,6 +89,9 @@ class SessionClient:
         self._channel: grpc.aio.Channel | None = None
         self._describe = describe
         self._reporter = reporter
+        self._worker = worker
+        self._calls = calls
+        self._relay = relay
         self._handler = handler
         self._applied = applied
         self._version = version
@@ -177,7 +157,7 @@ class SessionClient:
                 if self.facts.connected:
                     self.facts.connected = False
                     self._reporter.session_ended()
-                    self._handler.session_lost()
+                    self._worker.session_lost()
             log.info("session.ended", manager=address, why=self.facts.last_error, leader=leader or "unknown")
             if self._leaves.is_set():
                 return
@@ -276,18 +256,18 @@ class SessionClient:
                 self._heard_at_s = asyncio.get_running_loop().time()
                 match message.WhichOneof("message"):
                     case "assignments":
-                        self._handler.assignments(message.assignments)
+                        self._worker.apply_assignments(message.assignments)
                     case "status_ack":
                         self._reporter.acknowledged(message.status_ack.batch)
                     case "traffic_drained":
-                        self._handler.let_go(message.traffic_drained)
+                        self._worker.mark_drained(message.traffic_drained)
                     case "heartbeat":
                         self._period_ms = message.heartbeat.period_ms or self._period_ms
                         self._handler.managers_changed(message.heartbeat.managers)
                     case "call":
                         group.create_task(self._answer(message.call, outgoing))
                     case "relay":
-                        relay = group.create_task(self._handler.relay(message.relay.relay_id, channel))
+                        relay = group.create_task(self._relay.serve(message.relay.relay_id, channel))
                         relays.add(relay)
                         relay.add_done_callback(relays.discard)
                     case "node":
@@ -347,7 +327,7 @@ class SessionClient:
         await outgoing.put(dispatcher.AgentMessage(leaving=dispatcher.Leaving(reason=self._stop_reason)))
 
     async def _answer(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        message = dispatcher.AgentMessage(call_result=await self._handler.call(call))
+        message = dispatcher.AgentMessage(call_result=await self._calls.answer(call))
         if message.ByteSize() > defaults.REQUEST_BYTES:  # sending it would end the session
             why = f"the node's response has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
             error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=why)

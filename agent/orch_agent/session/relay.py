@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
 import grpc
@@ -66,7 +66,7 @@ class RelayServer:
         node: NodeFacts,
         images: ImageStore,
         preparation: Preparation,
-        controllers: Callable[[], dict[str, TaskController]],
+        controllers: Mapping[str, TaskController],
         scratch: Path,
         runtime_socket: Path,
         workers: ImageWorkers,
@@ -205,7 +205,7 @@ class RelayServer:
 
     async def _lines_of(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:
         """Yields a task's log lines in chunks."""
-        controller = self._controllers().get(task_id)
+        controller = self._controllers.get(task_id)
         over = controller.output_over if controller is not None else None
         task = controller.task if controller is not None else None
         path = self._preparation.log_path(task_id)

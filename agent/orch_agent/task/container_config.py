@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import marshal
+import os
 import posixpath
 import resource
+import stat
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task import process
-from orch_agent.task.block_io import block_io
 from orch_images.model import ImageConfig
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults
@@ -23,9 +26,17 @@ from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, default_c
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
+from orch_runtime.plan import LogOptions
+from orch_runtime.signals import signal_number
 
 CPU_PERIOD_US = 100_000
 _UNLIMITED = (1 << 64) - 1
+_RATES: Final = {
+    "read_bytes_per_s": "throttleReadBpsDevice",
+    "write_bytes_per_s": "throttleWriteBpsDevice",
+    "reads_per_s": "throttleReadIOPSDevice",
+    "writes_per_s": "throttleWriteIOPSDevice",
+}
 
 
 def container_config(
@@ -193,3 +204,81 @@ def _with_shm(
             options = [option for option in mount["options"] if not option.startswith("size=")]
             mount["options"] = [*options, f"size={size}"]
     return kept
+
+
+def block_io(limits: types.Limits) -> dict[str, Any]:
+    """Returns the ``linux.resources.blockIO`` section.
+
+    Raises:
+        TaskFailure: a path is not a block device on this node.
+    """
+    wanted: dict[str, Any] = {"weight": limits.blkio_weight} if limits.blkio_weight else {}
+    for device in limits.blkio_devices:
+        numbers = _numbers(device.path)
+        if device.weight:
+            wanted.setdefault("weightDevice", []).append({**numbers, "weight": device.weight})
+        for field, key in _RATES.items():
+            if rate := getattr(device, field):
+                wanted.setdefault(key, []).append({**numbers, "rate": rate})
+    return wanted
+
+
+def _numbers(path: str) -> dict[str, int]:
+    try:
+        status = Path(path).stat()
+    except OSError as error:
+        raise TaskFailure(f"blkio_config: {path}: {error.strerror}", types.FAILURE_REASON_START) from error
+    if not stat.S_ISBLK(status.st_mode):
+        raise TaskFailure(f"blkio_config: {path} is not a block device on this node", types.FAILURE_REASON_START)
+    return {"major": os.major(status.st_rdev), "minor": os.minor(status.st_rdev)}
+
+
+def stop_signal(task: objects.Task, image: ImageConfig) -> int:
+    """Returns the number of the task's stop signal.
+
+    Raises:
+        TaskFailure: the signal name is unknown.
+    """
+    name = task.spec.container.stop_signal or image.stop_signal or defaults.STOP_SIGNAL
+    with contextlib.suppress(InvalidConfig):
+        if number := signal_number(name):
+            return number
+    raise TaskFailure(f"stop signal {name!r} is unknown; use a name such as SIGTERM", types.FAILURE_REASON_START)
+
+
+def log_options(task: objects.Task, path: Path) -> LogOptions | None:
+    """Returns the container's log settings, or None for the ``none`` driver.
+
+    Raises:
+        TaskFailure: the driver or an option is not valid.
+    """
+    driver = task.spec.log_driver
+    if driver.name == "none":
+        return None
+    if driver.name not in {"", "json-file", "local"}:
+        raise TaskFailure(
+            f"log driver {driver.name} is unknown; use json-file, local or none", types.FAILURE_REASON_START
+        )
+    size = driver.options.get("max-size", "")
+    count = driver.options.get("max-file", "")
+    try:
+        max_size_bytes = parse_size(size) if size else defaults.LOG_MAX_SIZE_BYTES
+        max_files = int(count) if count else defaults.LOG_MAX_FILES
+    except (ValueError, OverflowError) as error:
+        raise TaskFailure(f"log options: {error}", types.FAILURE_REASON_START) from error
+    max_files = min(max(max_files, 1), defaults.LOG_FILES_LIMIT)
+    max_size_bytes = min(max_size_bytes, defaults.LOG_TOTAL_BYTES // max_files)
+    return LogOptions(path=str(path), max_bytes=max_size_bytes, max_files=max_files)
+
+
+def parse_size(text: str) -> int:
+    """Converts a size such as ``10m`` to bytes.
+
+    Raises:
+        ValueError: the text is not a valid size.
+    """
+    units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+    digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
+    if unit not in units or not digits.replace(".", "", 1).isdecimal():
+        raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
+    return int(float(digits) * units[unit])

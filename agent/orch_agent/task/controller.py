@@ -12,7 +12,6 @@ import signal
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -21,29 +20,22 @@ from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.completions import Completions
 from orch_agent.task.dependencies import Needs
 from orch_agent.task.draining import Departure
-from orch_agent.task.health import HealthView
+from orch_agent.task.health import HealthView, next_view
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
-from orch_agent.task.outcome import OOM_REMARK, completion_message
 from orch_agent.task.preparation import Preparation, PreparedTask
-from orch_agent.task.probing import next_view
 from orch_agent.task.record import TaskRecord, TaskRecords
-from orch_agent.task.stopping import run_last_commands, send_signal, thaw
+from orch_agent.task.status import OOM_REMARK, StatusTracker, exit_failure, now_ms
+from orch_agent.task.stopping import send_signal, terminate, thaw
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_runtime.errors import InvalidConfig
 
 log = logs.get("task")
 _T = TypeVar("_T")
-KILL_WAIT_S = 10.0
 RECORD_RETRY_S = 5.0
-LAST_GRACE_S = 2.0  # The minimum grace period after pre_stop, as in Kubernetes.
-
-
-def now_ms() -> int:
-    """Returns the wall-clock time in Unix milliseconds."""
-    return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,32 +71,22 @@ class TaskController:
         self.task = task
         #: When this process learned of the task, on the monotonic clock.
         self.known_since_s = time.monotonic()
-        self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED)
-        if record is not None and record.status is not None:
-            self.status.CopyFrom(record.status)
-        if found is not None:
-            self.status.container.container_id = found.id
-            self.status.container.pid = found.pid
-            self.status.container.started_at_unix_ms = found.started_at_unix_ms
+        self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
+        self.tracker = StatusTracker(task, around.node_id, around.report, record=record, found=found)
+        self.status = self.tracker.status
         self.health = HealthView()
         self.output_over = asyncio.Event()
         self.prepared: PreparedTask | None = None
         self.is_put_away = False
         self.departure = Departure()
-        self._paused = found is not None and found.paused
-        self._oom_count = 0
-        self._summary, self._summary_is_warning = "started", False
         self._kill_reason: TaskFailure | None = None
-        self._unpublished = ""
         self._is_written = True
         self._around = around
         self._found = found
         self._needs: Needs | None = record.needs if record is not None else None
         self._desired_changed = asyncio.Event()
         self._started = found is not None
-        self._warnings = found.warnings if found is not None else ()
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
-        self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
 
     # ---- queries and events ------------------------------------------------------------------------
 
@@ -142,7 +124,7 @@ class TaskController:
         gone = objects.Task()
         gone.CopyFrom(self.task)
         gone.desired_state = types.TASK_STATE_REMOVE
-        self.departure.let_go(at_once=True)
+        self.departure.mark_drained(at_once=True)
         self.update(gone)
 
     async def kill(self, reason: TaskFailure) -> None:
@@ -164,35 +146,6 @@ class TaskController:
         """Records an unknown exit status for a started container that the runtime no longer has."""
         if self._started and not self._exit.done():
             self._exit.set_result(ContainerExit(code=None, oom_killed=False, finished_at_unix_ms=now_ms()))
-
-    def note_pause(self, *, paused: bool) -> None:
-        """Records a pause or resume. A paused container skips health checks and is resumed before it is stopped."""
-        self._paused = paused
-        if self.status.state == types.TASK_STATE_RUNNING:
-            self.status.paused = paused
-            if paused:
-                self._set_message("paused")
-            else:
-                self._set_message("resumed", self._notice())
-            self._report()
-
-    def note_oom(self) -> None:
-        """Records an OOM kill in the container. If it hit the main process, an exit event follows."""
-        self._oom_count += 1
-        if self.status.state == types.TASK_STATE_RUNNING:
-            times = "" if self._oom_count == 1 else f" ({self._oom_count} times)"
-            self._set_message(f"{OOM_REMARK}{times}", is_warning=True)
-            self._log.warning("task.out_of_memory", count=self._oom_count)
-            self._report()
-
-    def note_unpublished(self, why: str) -> None:
-        """Records why a port of the service is not published. It appears in the status once the task is running."""
-        if why == self._unpublished:
-            return
-        self._unpublished = why
-        if self.status.state == types.TASK_STATE_RUNNING and not self._paused:
-            self._set_message(self._summary, self._notice(), is_warning=self._summary_is_warning)
-            self._report()
 
     # ---- life cycle --------------------------------------------------------------------------------
 
@@ -243,7 +196,7 @@ class TaskController:
                 return
         elif self._found.exit is not None:
             if self._unwanted():
-                self._note_exit(self._found.exit)
+                self.tracker.note_exit(self._found.exit)
                 self._end(types.TASK_STATE_SHUTDOWN, "stopped")
                 return
             self.container_ended(self._found.exit)
@@ -254,16 +207,16 @@ class TaskController:
         if self._needs is None:
             self._needs = self._around.preparation.needs(self.task)
             self._around.records.write_task(self.task, self._needs)
-        self._step(types.TASK_STATE_ACCEPTED, "accepted")
+        self.tracker.advance(types.TASK_STATE_ACCEPTED, "accepted")
         if self._unwanted():
             self._end(types.TASK_STATE_SHUTDOWN, "stopped before it was prepared")
             return False
-        self._step(types.TASK_STATE_PREPARING, "preparing")
+        self.tracker.advance(types.TASK_STATE_PREPARING, "preparing")
         self.prepared = await self._unless_unwanted(self._prepare())
         if self.prepared is None:
             self._end(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
             return False
-        self._step(types.TASK_STATE_READY, "ready to start")
+        self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         while self.task.desired_state < types.TASK_STATE_RUNNING:
             self._desired_changed.clear()
             await self._desired_changed.wait()
@@ -281,7 +234,7 @@ class TaskController:
     async def _start(self) -> None:
         assert self.prepared is not None
         self.status.ports.extend(ports_in_host_mode(self.task))
-        self._step(types.TASK_STATE_STARTING, "starting")
+        self.tracker.advance(types.TASK_STATE_STARTING, "starting")
         # From here on, a restarted agent must look for the container regardless of what the leader knows.
         self._around.records.write_status(self.task.id, self.status)
         await self._start_container()
@@ -297,10 +250,10 @@ class TaskController:
         assert self.prepared is not None
         try:
             started = await self._around.runtime.run(self.task.id, self.prepared.request)
-        except LinkRefused as error:
+        except (InvalidConfig, LinkRefused) as error:
             raise TaskFailure(f"cannot start: {error}", types.FAILURE_REASON_START) from error
         self._started = True
-        self._warnings = started.warnings
+        self.tracker.warnings = started.warnings
         if started.exit is not None:
             self.container_ended(started.exit)
         self.status.container.CopyFrom(
@@ -319,7 +272,7 @@ class TaskController:
             self._running("started")
         elif self.status.state == types.TASK_STATE_STARTING and not self._unwanted():
             self.status.message = "starting: waiting for the health check to pass"
-            self._report()
+            self.tracker.report()
         probing = asyncio.get_running_loop().create_task(self._probe_health())
         wanted = asyncio.get_running_loop().create_task(self._until_unwanted())
         limiting = asyncio.get_running_loop().create_task(self._keep_limits())
@@ -349,7 +302,7 @@ class TaskController:
         try:
             await run_hooks(self._around.runtime, self.task.id, "post_start", hooks, defaults.HOOK_TIMEOUT_MS / 1000)
         except TaskFailure:
-            if not await self._ended_within(0):  # If the container has exited, its status is more informative.
+            if not await self._has_exited():  # If the container has exited, its status is more informative.
                 await self._stop()
                 raise
 
@@ -361,9 +314,9 @@ class TaskController:
                 await self._desired_changed.wait()
             self.status.limits.CopyFrom(await set_limits(self._around.runtime, self.task))
             if not self.status.limits.error:
-                self._set_message("limits changed", self._notice())
+                self.tracker.set_message("limits changed", self.tracker.notice())
             self._around.records.note_status(self.task.id, self.status)
-            self._report()
+            self.tracker.report()
 
     # ---- health ------------------------------------------------------------------------------------
 
@@ -383,33 +336,15 @@ class TaskController:
                 self.task.id,
                 plan,
                 self.health,
-                age_s=self._age_s,
-                is_paused=lambda: self._paused,
+                age_s=self.tracker.age_s,
+                is_paused=lambda: self.tracker.paused,
             )
-            self._note_health()
+            self.tracker.note_health(self.health)
             if self.health.state == types.HEALTH_STATE_UNHEALTHY:
-                self._report()  # Takes the task out of load balancing while it is being stopped.
+                self.tracker.report()  # Takes the task out of load balancing while it is being stopped.
                 return
             if self.health.state == types.HEALTH_STATE_HEALTHY and before != types.HEALTH_STATE_HEALTHY:
                 self._running("healthy")
-
-    def _note_health(self) -> None:
-        self.status.health.CopyFrom(
-            types.HealthStatus(
-                state=self.health.state,
-                failing_streak=self.health.failing_streak,
-                last_output=self.health.last_output,
-                last_probe_unix_ms=now_ms(),
-            )
-        )
-
-    def _age_s(self) -> float:
-        return time.monotonic() - self._started_at_s
-
-    @cached_property
-    def _started_at_s(self) -> float:
-        """The container's start on the monotonic clock. Converted once, so that later clock steps have no effect."""
-        return time.monotonic() - max(now_ms() - self.status.container.started_at_unix_ms, 0) / 1000
 
     # ---- stopping ----------------------------------------------------------------------------------
 
@@ -442,22 +377,15 @@ class TaskController:
             self._around.records.write_task(self.task, self._needs)
         if await self._ended_while_leaving(self.prepared.stop_delay_s):
             return
-        if self._paused:
+        if self.tracker.paused:
             await thaw(self._around.runtime, self.task.id)
-        ends_at = time.monotonic() + self.prepared.stop_grace_s
-        await run_last_commands(self._around.runtime, self.task, self.prepared.stop_grace_s)
-        await send_signal(self._around.runtime, self.task.id, self.prepared.stop_signal)
-        if await self._ended_within(max(ends_at - time.monotonic(), min(self.prepared.stop_grace_s, LAST_GRACE_S))):
-            return
-        while True:
-            await send_signal(self._around.runtime, self.task.id, signal.SIGKILL)
-            if await self._ended_within(KILL_WAIT_S):
-                return
-            self._log.warning("task.will_not_die", pid=self.status.container.pid)
+        self.tracker.note_exit(
+            await terminate(self._around.runtime, self.task, self.prepared, self._exit, pid=self.status.container.pid)
+        )
 
     async def _ended_while_leaving(self, longest_s: float) -> bool:
         """Drains a task that receives traffic, and returns whether its container exited in the meantime."""
-        if self.status.state < types.TASK_STATE_RUNNING or self._paused or not self.task.networks:
+        if self.status.state < types.TASK_STATE_RUNNING or self.tracker.paused or not self.task.networks:
             return False
         leaving = asyncio.get_running_loop().create_task(self.departure.wait(self.status.container.pid))
         try:
@@ -465,44 +393,28 @@ class TaskController:
             await asyncio.wait(waiting, timeout=longest_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             leaving.cancel()
-        return await self._ended_within(0)
+        return await self._has_exited()
 
-    async def _ended_within(self, seconds: float) -> bool:
-        await asyncio.wait({self._exit}, timeout=seconds)
+    async def _has_exited(self) -> bool:
+        await asyncio.wait({self._exit}, timeout=0)
         if not self._exit.done():
             return False
-        end = self._exit.result()
-        self._note_exit(end)
+        self.tracker.note_exit(self._exit.result())
         return True
 
     # ---- states ------------------------------------------------------------------------------------
 
     def _running(self, message: str) -> None:
         if self.status.state < types.TASK_STATE_RUNNING:
-            self._step(types.TASK_STATE_RUNNING, message, self._notice())
+            self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())
             self._around.records.note_status(self.task.id, self.status)
 
-    def _notice(self) -> str:
-        """Returns the warnings about settings that this node could not apply."""
-        return "; ".join(filter(None, (*self._warnings, self._unpublished)))
-
-    def _set_message(self, summary: str, notice: str = "", *, is_warning: bool = False) -> None:
-        """Sets the status message. Task lists show the notice, and the summary too if it is a warning."""
-        self._summary, self._summary_is_warning = summary, is_warning
-        self.status.message = f"{summary}; {notice}" if notice else summary
-        self.status.notice = self.status.message if is_warning else notice
-
     def _ended_by_itself(self, end: ContainerExit) -> None:
-        self._note_exit(end)
-        if self._kill_reason is not None and end.code != 0:
-            raise self._kill_reason
-        self._end(types.TASK_STATE_COMPLETE, completion_message(end), OOM_REMARK if end.oom_killed else "")
-
-    def _note_exit(self, end: ContainerExit) -> None:
-        if end.code is not None:
-            self.status.container.exit_code = end.code
-        self.status.container.oom_killed = end.oom_killed
-        self.status.container.finished_at_unix_ms = end.finished_at_unix_ms or now_ms()
+        self.tracker.note_exit(end)
+        if failure := exit_failure(end):
+            self._end_badly(self._kill_reason or failure)
+        else:
+            self._end(types.TASK_STATE_COMPLETE, "finished", OOM_REMARK if end.oom_killed else "")
 
     def _end_badly(self, failure: TaskFailure) -> None:
         failed = self.status.state >= types.TASK_STATE_STARTING
@@ -514,26 +426,8 @@ class TaskController:
     def _end(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         # Detach before reporting, so that the next task with this address attaches afterwards.
         self._around.preparation.release_network(self.task)
-        self._step(state, message, notice)
+        self.tracker.advance(state, message, notice)
         self._is_written = self._around.records.note_status(self.task.id, self.status)
-
-    def _step(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
-        assert state > self.status.state, "the observed state only moves forward"
-        self.status.state = state
-        self.status.paused = False
-        self._set_message(message, notice)
-        self.status.timestamp_unix_ms = now_ms()
-        self.status.applied_by = self._around.node_id
-        # The leader's audit log records every transition. Here, only outcomes are logged at info level.
-        tell = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
-        name = types.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
-        tell("task.state", state=name, message=self.status.message, error=self.status.error)
-        self._report()
-
-    def _report(self) -> None:
-        snapshot = types.TaskStatus()
-        snapshot.CopyFrom(self.status)
-        self._around.report(self.task.id, snapshot)
 
     async def _clean_up(self) -> None:
         """Removes the container and its root file system. The log and record stay while the task is assigned."""

@@ -25,7 +25,7 @@ class Departure:
         self._free = asyncio.Event()
         self._at_once = False
 
-    def let_go(self, *, at_once: bool) -> None:
+    def mark_drained(self, *, at_once: bool) -> None:
         """Records that the task gets no new connections. With ``at_once``, existing ones need not finish."""
         self._at_once = self._at_once or at_once
         self._free.set()

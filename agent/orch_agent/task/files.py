@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task import process
 from orch_agent.task.contents import Contents
+from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 from orch_model.templates.placeholders import NodeFacts
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
@@ -184,3 +186,20 @@ def _number(text: str, what: str) -> int:
             f"{what} {text!r} of a secret or config is not a number; use a numeric ID", types.FAILURE_REASON_DEPENDENCY
         )
     return int(text)
+
+
+def write_init_files(upper: str, lower: Sequence[str]) -> None:
+    """Adds Docker's "init layer": /.dockerenv, which programs use to detect a container, and /etc/mtab.
+
+    Idempotent. A file is skipped if it conflicts with the image's content.
+
+    Args:
+        upper: the task's writable layer, not yet mounted.
+        lower: the image's layers, topmost first.
+    """
+    writer = LayerWriter(upper, lower)
+    with suppress(PathProblem):
+        writer.write_file("/.dockerenv", b"", Attributes())
+    with suppress(PathProblem, FileExistsError):
+        etc = writer.make_directory("/etc", Attributes())
+        Path(f"{upper}{etc}/mtab").symlink_to("/proc/mounts")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,14 +23,6 @@ from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
 
 OciMount = dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class TaskMounts:
-    """Mounts in OCI's form, and the anonymous volumes made for this task alone."""
-
-    mounts: tuple[OciMount, ...]
-    anonymous_volumes: tuple[str, ...]
 
 
 def bind_file(bind: BindFile) -> OciMount:
@@ -115,7 +106,7 @@ def make_mounts(
     volumes: VolumeStore,
     mounted: Mapping[str, Path],
     binds: Mapping[int, BindSource],
-) -> TaskMounts:
+) -> tuple[OciMount, ...]:
     """Creates the task's volumes and returns its mounts, sorted by target.
 
     `mounted` has the mount points of images and of volumes with driver options, by target. `binds` has the checked
@@ -125,7 +116,6 @@ def make_mounts(
         TaskFailure: a source is missing or not usable.
     """
     mounts: dict[str, OciMount] = {}
-    anonymous = []
     for position, mount in enumerate(task.spec.container.mounts):
         target = os.path.normpath(expand(mount.target, task, node))
         source = expand(mount.source, task, node)
@@ -139,7 +129,6 @@ def make_mounts(
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
                     source = anonymous_name(task.id, target)
-                    anonymous.append(source)
                 mounts[target] = _volume(mount, source, target, lower_dirs, volumes, point=mounted.get(mount.target))
             case _:
                 raise TaskFailure(
@@ -150,9 +139,8 @@ def make_mounts(
         target = os.path.normpath("/" + declared.lstrip("/"))  # Docker accepts `VOLUME data`
         if target not in mounts:
             source = anonymous_name(task.id, target)
-            anonymous.append(source)
             mounts[target] = _volume(types.Mount(), source, target, lower_dirs, volumes)
-    return TaskMounts(tuple(mounts[target] for target in sorted(mounts)), tuple(anonymous))
+    return tuple(mounts[target] for target in sorted(mounts))
 
 
 def _tmpfs(mount: types.Mount, target: str) -> OciMount:

@@ -22,23 +22,24 @@ from orch_agent.runtime import ContainerRequest
 from orch_agent.task import files, mounts, process, userns
 from orch_agent.task.apparmor import AppArmor
 from orch_agent.task.binds import BindSource
-from orch_agent.task.container_config import container_config, user_of
+from orch_agent.task.container_config import container_config, log_options, stop_signal, user_of
 from orch_agent.task.dependencies import Needs, needs_of
+from orch_agent.task.files import write_init_files
 from orch_agent.task.health import HealthPlan, plan_health
-from orch_agent.task.image_platform import task_platform
-from orch_agent.task.init_layer import write_init_files
 from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
 from orch_images.errors import ImageError, ImageNotFound
+from orch_images.host_platform import host_platform
 from orch_images.layers.snapshots import Snapshots
-from orch_images.model import ImageConfig, ImageInfo
+from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.store import ImageStore
 from orch_model.image_mounts import image_mounts, mounted_image
 from orch_model.network.addressing import by_family
 from orch_model.node_policy import Policy
+from orch_model.platforms import ImagePlatform, can_run
 from orch_model.support import logs
 from orch_model.templates.placeholders import NodeFacts, hostname_problem
 from orch_model.volume_drivers import file_system_of
@@ -47,9 +48,8 @@ from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_runtime.errors import InvalidConfig
-from orch_runtime.plan import LogOptions, OverlayRootfs
-from orch_runtime.signals import signal_number
+from orch_proto.objects_pb2 import Task
+from orch_runtime.plan import OverlayRootfs
 
 log = logs.get("task")
 
@@ -76,57 +76,6 @@ class _Files:
     is_recalled: bool = False
     id_shift: IdShift | None = None
     apparmor_profile: str = ""
-
-
-def stop_signal(task: objects.Task, image: ImageConfig) -> int:
-    """Returns the number of the task's stop signal.
-
-    Raises:
-        TaskFailure: the signal name is unknown.
-    """
-    name = task.spec.container.stop_signal or image.stop_signal or defaults.STOP_SIGNAL
-    with contextlib.suppress(InvalidConfig):
-        if number := signal_number(name):
-            return number
-    raise TaskFailure(f"stop signal {name!r} is unknown; use a name such as SIGTERM", types.FAILURE_REASON_START)
-
-
-def log_options(task: objects.Task, path: Path) -> LogOptions | None:
-    """Returns the container's log settings, or None for the ``none`` driver.
-
-    Raises:
-        TaskFailure: the driver or an option is not valid.
-    """
-    driver = task.spec.log_driver
-    if driver.name == "none":
-        return None
-    if driver.name not in {"", "json-file", "local"}:
-        raise TaskFailure(
-            f"log driver {driver.name} is unknown; use json-file, local or none", types.FAILURE_REASON_START
-        )
-    size = driver.options.get("max-size", "")
-    count = driver.options.get("max-file", "")
-    try:
-        max_size_bytes = parse_size(size) if size else defaults.LOG_MAX_SIZE_BYTES
-        max_files = int(count) if count else defaults.LOG_MAX_FILES
-    except (ValueError, OverflowError) as error:
-        raise TaskFailure(f"log options: {error}", types.FAILURE_REASON_START) from error
-    max_files = min(max(max_files, 1), defaults.LOG_FILES_LIMIT)
-    max_size_bytes = min(max_size_bytes, defaults.LOG_TOTAL_BYTES // max_files)
-    return LogOptions(path=str(path), max_bytes=max_size_bytes, max_files=max_files)
-
-
-def parse_size(text: str) -> int:
-    """Converts a size such as ``10m`` to bytes.
-
-    Raises:
-        ValueError: the text is not a valid size.
-    """
-    units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-    digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
-    if unit not in units or not digits.replace(".", "", 1).isdecimal():
-        raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
-    return int(float(digits) * units[unit])
 
 
 class Preparation:
@@ -345,19 +294,19 @@ class Preparation:
             secrets=needs.secrets,
             configs=needs.configs,
         )
-        made = mounts.make_mounts(
+        oci_mounts = mounts.make_mounts(
             task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources
         )
         upper, work = self._snapshots.prepare(task.id, mounted.get("/"))
         write_init_files(upper, lower)
         if shift := userns.id_shift(task, self._policies):
             userns.shift_files((bind.source for bind in binds), shift)
-            userns.idmap_mounts(made.mounts, [mounted[mount.target] for mount in image_mounts(task.spec.container)])
+            userns.idmap_mounts(oci_mounts, [mounted[mount.target] for mount in image_mounts(task.spec.container)])
         self.log_path(task.id).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
-            mounts.with_files(made.mounts, binds),
+            mounts.with_files(oci_mounts, binds),
             id_shift=shift,
             apparmor_profile=self._apparmor.profile_for(task.spec.container.privileges),
         )
@@ -455,3 +404,14 @@ class Preparation:
 def _note_detach(detaching: asyncio.Task[JsonObject]) -> None:
     if not detaching.cancelled() and (error := detaching.exception()) is not None:
         log.warning("network.detach_failed", why=str(error))
+
+
+def task_platform(task: Task) -> str:
+    """Returns the service's platform for this node. Empty if none is specified or the image is pinned by ID."""
+    pin = task.spec.container.image_digest
+    if pin and "@" not in pin:
+        return ""
+    native = host_platform().architecture
+    named = [ImagePlatform.of(one.os, one.architecture, one.variant) for one in task.spec.placement.platforms]
+    runnable = [one for one in named if one.architecture and can_run(native, one.architecture)]
+    return str(min(runnable, key=lambda one: one.architecture != native)) if runnable else ""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from orch_images.model import ImageConfig
 from orch_model.generic_resources import values_by_kind
-from orch_model.templates.placeholders import NodeFacts, expand
+from orch_model.templates.placeholders import NodeFacts, expand, short_id
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 
@@ -25,11 +25,6 @@ def hostname(task: objects.Task, node: NodeFacts) -> str:
     """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
     given = expand(task.spec.container.hostname, task, node)
     return given or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
-
-
-def short_id(task_id: str) -> str:
-    """Returns the abbreviated task ID that users see."""
-    return task_id[:12]
 
 
 def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list[str]:

@@ -2,16 +2,47 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
+import time
+
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
-from orch_agent.runtime import Runtime
+from orch_agent.runtime import ContainerExit, Runtime
 from orch_agent.task.hooks import run_hooks
+from orch_agent.task.preparation import PreparedTask
 from orch_model.support import logs
 from orch_proto import objects_pb2 as objects
 
 log = logs.get("task")
+KILL_WAIT_S = 10.0
+LAST_GRACE_S = 2.0  # The minimum grace period after pre_stop, as in Kubernetes.
 
 
-async def run_last_commands(runtime: Runtime, task: objects.Task, longest_s: float) -> None:
+async def terminate(
+    runtime: Runtime, task: objects.Task, prepared: PreparedTask, exited: asyncio.Future[ContainerExit], *, pid: int
+) -> ContainerExit:
+    """Runs the pre_stop hooks, sends the stop signal and, after the grace period, SIGKILL. Returns the exit status.
+
+    Args:
+        runtime: the container runtime.
+        task: the task to stop.
+        prepared: provides the stop signal and the grace period.
+        exited: completes when the container exits.
+        pid: the container's main process, for the log.
+    """
+    deadline = time.monotonic() + prepared.stop_grace_s
+    await _run_pre_stop_hooks(runtime, task, prepared.stop_grace_s)
+    await send_signal(runtime, task.id, prepared.stop_signal)
+    await asyncio.wait({exited}, timeout=max(deadline - time.monotonic(), min(prepared.stop_grace_s, LAST_GRACE_S)))
+    while not exited.done():
+        await send_signal(runtime, task.id, signal.SIGKILL)
+        await asyncio.wait({exited}, timeout=KILL_WAIT_S)
+        if not exited.done():
+            log.warning("task.kill_timed_out", task=task.id, service=task.service_name, slot=task.slot, pid=pid)
+    return exited.result()
+
+
+async def _run_pre_stop_hooks(runtime: Runtime, task: objects.Task, longest_s: float) -> None:
     """Runs the service's pre_stop hooks."""
     try:
         await run_hooks(runtime, task.id, "pre_stop", task.spec.container.pre_stop, longest_s)

@@ -14,9 +14,10 @@ from orch_agent.image_jobs import step_containers
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_of
-from orch_agent.task.controller import TaskContext, TaskController, now_ms
+from orch_agent.task.controller import TaskContext, TaskController
 from orch_agent.task.preparation import Preparation
 from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.status import now_ms
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
 from orch_model.restart import stop_wait_ms
@@ -88,7 +89,7 @@ class Worker:
 
     # ---- from the leader ---------------------------------------------------------------------------
 
-    def assignments(self, received: dispatcher.AssignmentSet) -> None:
+    def apply_assignments(self, received: dispatcher.AssignmentSet) -> None:
         """Applies an assignment set: starts new tasks, updates existing ones and stops removed ones.
 
         Raises:
@@ -113,11 +114,11 @@ class Worker:
         for task_id in delta.tasks_removed:
             self._give_up(task_id)
 
-    def let_go(self, told: dispatcher.TrafficDrained) -> None:
+    def mark_drained(self, told: dispatcher.TrafficDrained) -> None:
         """Records that all nodes have removed some tasks from load balancing."""
         for task_id in told.task_ids:
             if (controller := self.controllers.get(task_id)) is not None:
-                controller.departure.let_go(at_once=told.at_once)
+                controller.departure.mark_drained(at_once=told.at_once)
 
     def session_lost(self) -> None:
         """Handles the end of a session. The next one starts with a COMPLETE set."""
@@ -213,6 +214,9 @@ class Worker:
 
     async def stand_in(self) -> None:
         """Restarts this node's tasks on the leader's behalf whenever the node is offline. Runs until cancelled."""
+        if self._lost_at_s is not None:
+            # The time that the node took to start up does not count as time without a leader.
+            self._lost_at_s = asyncio.get_running_loop().time()
         was_alone = False
         while True:
             self._life_ended.clear()
@@ -289,13 +293,13 @@ class Worker:
         if isinstance(event, runtime_protocol.ExitEvent) and controller is not None:
             controller.container_ended(exit_of(event))
         elif isinstance(event, runtime_protocol.OomEvent) and controller is not None:
-            controller.note_oom()
+            controller.tracker.note_oom()
 
     def note_unpublished(self, reasons: Mapping[str, str]) -> None:
         """Adds the reasons why ports are not published, given by service ID, to the statuses of the affected tasks."""
         for controller in self.controllers.values():
             if (why := reasons.get(controller.task.service_id)) is not None:
-                controller.note_unpublished(why)
+                controller.tracker.note_unpublished(why)
 
     async def runtime_connected(self) -> None:
         """Reconciles the controllers with the supervisor's containers after each connection.

@@ -104,6 +104,11 @@ def inserted_label_bytes(spec: ServiceSpec) -> int:
     return longest * sum(text.count(".Service.Labels") for text in texts)
 
 
+def short_id(task_id: str) -> str:
+    """Returns the abbreviated task ID that users see."""
+    return task_id[:12]
+
+
 def slot_name(task: objects.Task) -> str:
     """Returns the task's display name, such as ``shop_web.1``. Global services use the node ID as the slot."""
     return f"{task.service_name}.{slot_of(task)}"

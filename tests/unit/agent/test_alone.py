@@ -164,7 +164,7 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) ->
             node = make_node(tmp_path, group, ScriptedNode())
             standing_in = group.create_task(node.worker.stand_in())
             await node.worker.runtime_connected()
-            node.worker.assignments(assigned(on_this_node()))
+            node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             node.reporter.acknowledged((await node.reporter.next_batch()).batch)
             node.worker.session_lost()
@@ -188,7 +188,7 @@ def test_nothing_is_replaced_while_connected_or_during_an_election(tmp_path: Pat
             node = make_node(tmp_path, group, ScriptedNode())
             standing_in = group.create_task(node.worker.stand_in())
             await node.worker.runtime_connected()
-            node.worker.assignments(assigned(on_this_node()))
+            node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             await crash(node, "t1")
             await asyncio.sleep(0.15)
@@ -209,7 +209,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             node = make_node(tmp_path, group, ScriptedNode())
             standing_in = group.create_task(node.worker.stand_in())
             await node.worker.runtime_connected()
-            node.worker.assignments(assigned(on_this_node("t1")))
+            node.worker.apply_assignments(assigned(on_this_node("t1")))
             await node.until("t1", RUNNING)
             node.worker.session_lost()
             await crash(node, "t1")
@@ -225,7 +225,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             await node.worker.runtime_connected()
             batch = await node.reporter.next_batch()
             assert [one.task_id for one in batch.replacements] == [made]
-            node.worker.assignments(assigned(on_this_node("t1")))
+            node.worker.apply_assignments(assigned(on_this_node("t1")))
             assert node.worker.controllers[made].task.desired_state == RUNNING, "no answer is no refusal"
             answer = dispatcher.AssignmentSet(
                 type=dispatcher.ASSIGNMENT_SET_TYPE_INCREMENTAL, applies_to="s-1", results_in="s-2"
@@ -233,7 +233,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             change = answer.changes.add()
             change.assignment.task.CopyFrom(node.worker.controllers[made].task)
             change.action = dispatcher.ASSIGNMENT_ACTION_UPDATE if taken else dispatcher.ASSIGNMENT_ACTION_REMOVE
-            node.worker.assignments(answer)
+            node.worker.apply_assignments(answer)
             assert (node.worker.controllers[made].task.desired_state == RUNNING) == taken
             if taken:
                 cancel_lives(node.worker)
@@ -259,7 +259,7 @@ def test_acknowledgement_survives_an_agent_restart(tmp_path: Path) -> None:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             await node.worker.runtime_connected()
-            node.worker.assignments(assigned(on_this_node()))
+            node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             await crash(node, "t1")
             node.reporter.acknowledged((await node.reporter.next_batch()).batch)
@@ -286,7 +286,7 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
             await node.worker.runtime_connected()
             first = on_this_node()
             first.spec.restart.max_delay_ms = 0
-            node.worker.assignments(assigned(first))
+            node.worker.apply_assignments(assigned(first))
             await node.until("t1", RUNNING)
             node.worker.session_lost()
             last = "t1"

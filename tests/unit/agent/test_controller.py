@@ -80,13 +80,13 @@ def test_warnings_stay_in_the_status(tmp_path: Path) -> None:
         living = asyncio.create_task(life.controller.run())
         await life.until(types.TASK_STATE_RUNNING)
         assert life.reported[-1].message == "started; memory limit not set"
-        life.controller.note_pause(paused=True)
-        life.controller.note_unpublished("port 81 is not published")
+        life.controller.tracker.note_pause(paused=True)
+        life.controller.tracker.note_unpublished("port 81 is not published")
         assert life.reported[-1].message == "paused"
         assert life.reported[-1].paused
-        life.controller.note_pause(paused=False)
+        life.controller.tracker.note_pause(paused=False)
         assert life.reported[-1].message == "resumed; memory limit not set; port 81 is not published"
-        life.controller.note_unpublished("port 82 is not published")
+        life.controller.tracker.note_unpublished("port 82 is not published")
         assert life.reported[-1].message == "resumed; memory limit not set; port 82 is not published"
         assert life.reported[-1].notice == "memory limit not set; port 82 is not published"
         assert not life.reported[-1].paused

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_agent.daemon.bootstrap_trust import found_trust
+from orch_agent.daemon.bootstrap import found_trust
 from orch_agent.host.membership import NodeMembership
 from orch_rpc.certificates import CertificateRole, digest, is_issued_by
 from orch_rpc.tokens import parse_token

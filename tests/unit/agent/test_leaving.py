@@ -43,7 +43,7 @@ def test_task_is_signalled_once_drained(tmp_path: Path, at_once: bool) -> None: 
         for _ in range(50):
             await asyncio.sleep(0)
         assert life.runtime.signals == []
-        life.controller.departure.let_go(at_once=at_once)
+        life.controller.departure.mark_drained(at_once=at_once)
         await living
         assert life.runtime.signals == [signal.SIGTERM]
 
@@ -73,11 +73,11 @@ def test_only_incoming_connections_count_as_clients() -> None:
         with server, socket.create_connection(server.getsockname()) as client:
             assert has_clients(os.getpid())
             departure = Departure()
-            departure.let_go(at_once=False)
+            departure.mark_drained(at_once=False)
             waiting = asyncio.create_task(departure.wait(os.getpid()))
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(asyncio.shield(waiting), 0.2)
-            departure.let_go(at_once=True)
+            departure.mark_drained(at_once=True)
             await waiting
             accepted, _ = server.accept()
             client.shutdown(socket.SHUT_RDWR)

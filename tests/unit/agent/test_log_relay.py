@@ -35,7 +35,7 @@ def serve_logs(folder: Path, hear: Callable[[Any], Awaitable[None]], over: async
         relay = RelayServer(
             node=cast("Any", SimpleNamespace(id="n", hostname="one")),
             preparation=cast("Any", SimpleNamespace(log_path=lambda _task_id: folder / "log")),
-            controllers=lambda: {"t": cast("Any", SimpleNamespace(output_over=over, task=TASK))},
+            controllers={"t": cast("Any", SimpleNamespace(output_over=over, task=TASK))},
             images=nothing, scratch=folder, runtime_socket=folder, workers=nothing, builds=nothing, peers=nothing,
             collection=nothing,
         )  # fmt: skip

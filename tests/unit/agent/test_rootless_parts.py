@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.rootless import id_maps, places, ports, slirp
-from orch_agent.rootless.errors import RootlessError
+from orch_agent.rootless import RootlessError, id_maps, places, ports, slirp
 from orch_agent.rootless.id_maps import Range
 from orch_network.protocol import PublishedPort
 

@@ -163,7 +163,7 @@ def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
         runtime = ScriptedNode(there={"t1": ContainerView("t1", 4711, now_ms(), None)})
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
-            node.worker.assignments(assigned(task_of(state=types.TASK_STATE_RUNNING), task_of("t2", slot=2)))
+            node.worker.apply_assignments(assigned(task_of(state=types.TASK_STATE_RUNNING), task_of("t2", slot=2)))
             await asyncio.sleep(0.01)
             await node.worker.runtime_connected()
             await node.until("t2", types.TASK_STATE_RUNNING)
@@ -203,7 +203,7 @@ def test_adoption_is_retried_after_a_runtime_crash(tmp_path: Path) -> None:
                 await node.worker.runtime_connected()
             except LinkLost:
                 await node.worker.runtime_connected()
-            node.worker.assignments(assigned(task_of(state=types.TASK_STATE_RUNNING), task_of("t2", slot=2)))
+            node.worker.apply_assignments(assigned(task_of(state=types.TASK_STATE_RUNNING), task_of("t2", slot=2)))
             await node.until("t2", types.TASK_STATE_RUNNING)
             assert node.worker.controllers["t1"].status.state == types.TASK_STATE_RUNNING
             assert runtime.deleted == ["build-1"]
@@ -219,7 +219,7 @@ def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
         remember(tmp_path, task_of(), types.TASK_STATE_STARTING)
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
-            node.worker.assignments(assigned())
+            node.worker.apply_assignments(assigned())
             await node.worker.runtime_connected()
             async with asyncio.timeout(5):
                 while node.worker.controllers:  # noqa: ASYNC110 -- nobody is told
@@ -251,10 +251,10 @@ def test_a_new_task_waits_for_an_abandoned_task_of_its_slot(tmp_path: Path) -> N
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, SlowToStop())
             await node.worker.runtime_connected()
-            node.worker.assignments(assigned(task_of()))
+            node.worker.apply_assignments(assigned(task_of()))
             await node.until("t1", types.TASK_STATE_RUNNING)
             node.worker.session_lost()
-            node.worker.assignments(assigned(task_of("t2"), task_of("t3", slot=2)))
+            node.worker.apply_assignments(assigned(task_of("t2"), task_of("t3", slot=2)))
             await node.until("t3", types.TASK_STATE_RUNNING)
             assert node.runtime.asked == ["t1", "t3"]
             node.worker.controllers["t1"].container_vanished()
