@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from orch_agent.id_ranges import IdShift
-from orch_agent.task.userns import add_namespace
+from orch_agent.task.setup.userns import add_namespace
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import StartFailed
 from orch_runtime.plan import Plan

@@ -13,9 +13,9 @@ import socket
 from pathlib import Path
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import CallerStreams
+from orch_agent.containers.supervisor_connection import Conversation
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.controller import TaskController
 from orch_model.support import logs

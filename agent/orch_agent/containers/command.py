@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Any
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import CallerStreams
+from orch_agent.containers.supervisor_connection import Conversation
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_proto import node_pb2 as calls
 from orch_runtime import names

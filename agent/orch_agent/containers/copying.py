@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Self
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.conversation import Conversation
+from orch_agent.containers.supervisor_connection import Conversation
 from orch_agent.errors import RelayFailed
 from orch_proto import node_pb2 as calls
 from orch_runtime import names

@@ -9,9 +9,9 @@ from pathlib import Path
 from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
-from orch_agent.containers.conversation import Conversation
 from orch_agent.containers.copying import Copy, open_root
 from orch_agent.containers.processes import read_processes
+from orch_agent.containers.supervisor_connection import Conversation
 from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.task.controller import TaskController
 from orch_proto import node_pb2 as calls

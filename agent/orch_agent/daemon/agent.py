@@ -45,9 +45,9 @@ from orch_agent.session.managers import ManagerLine
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext
-from orch_agent.task.mounts import mounts_volume
 from orch_agent.task.preparation import Preparation
 from orch_agent.task.record import TaskRecords
+from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.worker.disk_limits import enforce_disk_limits

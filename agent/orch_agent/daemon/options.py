@@ -12,7 +12,7 @@ from pathlib import Path
 
 from orch_agent.host.systemd_scope import SCOPE_VARIABLE, ContainerScope
 from orch_agent.image_jobs.gc import WaterMarks
-from orch_agent.rootless import places
+from orch_agent.rootless import directories
 from orch_model import privileges
 from orch_model.generic_resources import parse_offers
 from orch_proto import defaults
@@ -149,6 +149,8 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if values.pop("userns") or userns == "true":
         values["allow"] = [*values["allow"], privileges.USERNS_DEFAULT]
     as_root = os.geteuid() == 0
-    values["state_dir"] = values["state_dir"] or (Path("/var/lib/orch") if as_root else places.state_dir(os.environ))
-    values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else places.run_dir(os.environ))
+    values["state_dir"] = values["state_dir"] or (
+        Path("/var/lib/orch") if as_root else directories.state_dir(os.environ)
+    )
+    values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else directories.run_dir(os.environ))
     return DaemonOptions(**values)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.assignments import Holdings
-from orch_agent.doctor import own, plan
+from orch_agent.doctor import local_checks, plan
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.doctor.responder import PORT, Responder, listening_sockets
 from orch_agent.errors import AgentError, LinkLost, LinkRefused
@@ -115,10 +115,10 @@ class NetworkDoctor:
         interface = interface_with(self._here.data_path_address) if self._here.data_path_address else None
         if interface is not None:
             result.interface, result.mtu_bytes = interface
-            result.driver = own.driver_of(result.interface)
+            result.driver = local_checks.driver_of(result.interface)
             result.overlay_mtu_bytes = self._here.mtu
         found = await asyncio.gather(
-            self._join(call), own.complaints_about_resolvers(), self._names(), self._network_process(call)
+            self._join(call), local_checks.complaints_about_resolvers(), self._names(), self._network_process(call)
         )
         result.complaints.extend(complaint for complaints in found for complaint in complaints)
         return result
@@ -180,13 +180,13 @@ class NetworkDoctor:
     # ---- local checks --------------------------------------------------------------------------------
 
     async def _names(self) -> list[calls.NodeFinding]:
-        wanted = own.lookups(self._held(), self._here, self._attached(), self._namespaces)
-        return await own.complaints_about_names(wanted)
+        wanted = local_checks.lookups(self._held(), self._here, self._attached(), self._namespaces)
+        return await local_checks.complaints_about_names(wanted)
 
     async def _network_process(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
         with suppress(LinkLost, LinkRefused):
             status = await self._link.call(protocol.OP_STATUS, timeout_s=2)
-            return own.complaints_of_network_process(status, call.nodes, call.data_path_port)
+            return local_checks.complaints_of_network_process(status, call.nodes, call.data_path_port)
         return []
 
     # ---- other nodes ---------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class NetworkDoctor:
         forwarded = await self._forwarded(mtus)
         result = calls.NetworkExamineResult()
         narrowest = min((size for size in mtus.values() if size > SMALL_BYTES), default=largest)
-        result.complaints.extend(own.complaints_about_sizes(self._held(), self._here, narrowest, largest))
+        result.complaints.extend(local_checks.complaints_about_sizes(self._held(), self._here, narrowest, largest))
         for address, node in by_address.items():
             small, full, stream = (address in reached for reached in overlay)
             result.probes.add(

@@ -6,7 +6,7 @@ from typing import Final
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.runtime import Runtime
-from orch_agent.task.container_config import pids_limit, resources
+from orch_agent.task.setup.container_config import pids_limit, resources
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.config.reader import ConfigReader

@@ -19,15 +19,15 @@ from orch_agent.image_jobs.registry_logins import login_of
 from orch_agent.network.port_conflicts import describe, try_ports
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.runtime import ContainerRequest
-from orch_agent.task import files, mounts, process, userns
-from orch_agent.task.apparmor import AppArmor
-from orch_agent.task.binds import BindSource
-from orch_agent.task.container_config import container_config, log_options, stop_signal, user_of
 from orch_agent.task.dependencies import Needs, needs_of
-from orch_agent.task.files import write_init_files
 from orch_agent.task.health import HealthPlan, plan_health
-from orch_agent.task.privileges import check_policy, open_up
 from orch_agent.task.record import TaskRecords
+from orch_agent.task.setup import files, mounts, process, userns
+from orch_agent.task.setup.apparmor import AppArmor
+from orch_agent.task.setup.binds import BindSource
+from orch_agent.task.setup.container_config import container_config, log_options, stop_signal, user_of
+from orch_agent.task.setup.files import write_init_files
+from orch_agent.task.setup.privileges import check_policy, open_up
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
 from orch_images.errors import ImageError, ImageNotFound

@@ -15,8 +15,8 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from orch_agent.task import dependencies as task_needs
-from orch_agent.task import files
 from orch_agent.task.dependencies import Needs
+from orch_agent.task.setup import files
 from orch_model.support import logs
 from orch_model.support.logs import report_damage
 from orch_proto import objects_pb2 as objects

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task import apparmor
+from orch_agent.task.setup import apparmor
 from orch_proto.types_pb2 import Privileges
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.binds import BindRefused, BindSource, bind_mount, check_source
 from orch_agent.task.record import TaskRecords
+from orch_agent.task.setup.binds import BindRefused, BindSource, bind_mount, check_source
 from orch_model import privileges
 from orch_model.node_policy import Policy
 from orch_proto.dispatcher_pb2 import AssignedPolicy

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.container_config import resources
+from orch_agent.task.setup.container_config import resources
 from orch_proto.types_pb2 import BlockDeviceLimit, Limits, Resources
 
 

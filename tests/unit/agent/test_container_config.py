@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task import process
-from orch_agent.task.container_config import capabilities, container_config, resources, rlimits
+from orch_agent.task.setup import process
+from orch_agent.task.setup.container_config import capabilities, container_config, resources, rlimits
 from orch_images.model import ImageConfig
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects

@@ -8,7 +8,7 @@ import pytest
 
 from orch_agent.assignments import Holdings
 from orch_agent.doctor import plan
-from orch_agent.doctor.own import complaints_about_sizes, complaints_of_network_process, resolver_complaints
+from orch_agent.doctor.local_checks import complaints_about_sizes, complaints_of_network_process, resolver_complaints
 from orch_agent.network.desired_state import Here
 from orch_proto.node_pb2 import ExaminedNode
 from orch_proto.objects_pb2 import Network

@@ -13,7 +13,7 @@ import pytest
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
 from orch_agent.observability import logs
-from orch_agent.task.contents import Contents
+from orch_agent.task.setup.templates import Contents
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node
 from orch_model.templates.placeholders import NodeFacts

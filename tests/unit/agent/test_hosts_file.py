@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_agent.task.files import hosts_file
-from orch_agent.task.process import hostname
+from orch_agent.task.setup.files import hosts_file
+from orch_agent.task.setup.process import hostname
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import objects_pb2 as objects
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from orch_agent.task.container_config import log_options
+from orch_agent.task.setup.container_config import log_options
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 

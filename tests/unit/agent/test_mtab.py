@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.task.files import write_init_files
+from orch_agent.task.setup.files import write_init_files
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="setting owners needs root")

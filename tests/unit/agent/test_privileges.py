@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.container_config import container_config
-from orch_agent.task.privileges import check_policy, open_up
+from orch_agent.task.setup.container_config import container_config
+from orch_agent.task.setup.privileges import check_policy, open_up
 from orch_agent.unconfined import own_capabilities
 from orch_images.model import ImageConfig
 from orch_model import privileges

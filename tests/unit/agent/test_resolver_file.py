@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.task.files import resolv_conf
+from orch_agent.task.setup.files import resolv_conf
 from orch_proto import objects_pb2 as objects
 
 HOST = "domain old\nsearch corp.example example\nnameserver 10.0.0.1\nnameserver 10.0.0.2\noptions edns0\n"

@@ -9,7 +9,7 @@ from typing import Any
 
 from orch_agent.errors import TaskFailure
 from orch_agent.id_ranges import RANGE_SIZE, IdShift
-from orch_agent.task.mounts import OciMount
+from orch_agent.task.setup.mounts import OciMount
 from orch_kernel.user_namespace import in_user_namespace
 from orch_model.privileges import USERNS_DEFAULT
 from orch_proto import objects_pb2 as objects

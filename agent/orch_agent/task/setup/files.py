@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task import process
-from orch_agent.task.contents import Contents
+from orch_agent.task.setup import process
+from orch_agent.task.setup.templates import Contents
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 from orch_model.templates.placeholders import NodeFacts
 from orch_network.dns.upstream import parse_resolv_conf

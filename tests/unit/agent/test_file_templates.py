@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.contents import Contents
+from orch_agent.task.setup.templates import Contents
 from orch_model.templates import files
 from orch_model.templates.placeholders import NodeFacts, facts_of
 from orch_proto import objects_pb2 as objects

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.binds import BindRefused, BindSource, check_source
-from orch_agent.task.mounts import expanded_file_system
+from orch_agent.task.setup.binds import BindRefused, BindSource, check_source
+from orch_agent.task.setup.mounts import expanded_file_system
 from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
 from orch_model import privileges
 from orch_model.compatibility import has_unknown_fields

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.binds import BindSource, bind_mount
-from orch_agent.task.files import BindFile
+from orch_agent.task.setup.binds import BindSource, bind_mount
+from orch_agent.task.setup.files import BindFile
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeStore
 from orch_images.model import ImageInfo

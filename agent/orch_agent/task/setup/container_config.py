@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task import process
+from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults

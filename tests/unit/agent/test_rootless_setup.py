@@ -11,24 +11,24 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.rootless import RootlessError, id_maps, places, ports, slirp
+from orch_agent.rootless import RootlessError, directories, id_maps, ports, slirp
 from orch_agent.rootless.id_maps import Range
 from orch_network.protocol import PublishedPort
 
 
 def test_directories_follow_xdg() -> None:
     """State is stored in the user's data directory and sockets in the runtime directory."""
-    assert places.state_dir({"HOME": "/home/a"}) == Path("/home/a/.local/share/orch")
-    assert places.state_dir({"HOME": "/home/a", "XDG_DATA_HOME": "/data"}) == Path("/data/orch")
-    assert places.run_dir({"XDG_RUNTIME_DIR": "/run/user/7"}) == Path("/run/user/7/orch")
+    assert directories.state_dir({"HOME": "/home/a"}) == Path("/home/a/.local/share/orch")
+    assert directories.state_dir({"HOME": "/home/a", "XDG_DATA_HOME": "/data"}) == Path("/data/orch")
+    assert directories.run_dir({"XDG_RUNTIME_DIR": "/run/user/7"}) == Path("/run/user/7/orch")
 
 
 def test_missing_variables_are_reported() -> None:
     """Without a runtime or home directory, the error names the variable and the alternative option."""
     with pytest.raises(RootlessError, match=r"XDG_RUNTIME_DIR is not set.*--run-dir"):
-        places.run_dir({"HOME": "/home/a"})
+        directories.run_dir({"HOME": "/home/a"})
     with pytest.raises(RootlessError, match=r"HOME is not set.*--state-dir"):
-        places.state_dir({"XDG_DATA_HOME": "relative"})
+        directories.state_dir({"XDG_DATA_HOME": "relative"})
 
 
 def test_ranges_are_found_by_name_and_by_number(tmp_path: Path) -> None:
