@@ -11,12 +11,12 @@ from orch_proto import objects_pb2 as objects
 _T = TypeVar("_T")
 
 
-class OutOfStep(Exception):  # noqa: N818 -- named for the condition
+class AssignmentSequenceError(Exception):
     """Raised when an assignment set does not follow from the current state. The agent then opens a new session."""
 
 
 @dataclass(slots=True)
-class Holdings:
+class AssignedObjects:
     """All objects assigned to this node, by ID."""
 
     tasks: dict[str, objects.Task] = field(default_factory=dict)
@@ -30,7 +30,7 @@ class Holdings:
 
 
 @dataclass(slots=True)
-class Delta:
+class AssignmentDelta:
     """The IDs of the objects that an assignment set changed or removed."""
 
     complete: bool = False
@@ -51,42 +51,44 @@ class Assignments:
     """
 
     def __init__(self) -> None:
-        self.held = Holdings()
+        self.assigned = AssignedObjects()
         self.result = ""
         self._parts: list[dispatcher.AssignmentSet] = []
 
-    def apply(self, received: dispatcher.AssignmentSet) -> Delta | None:
+    def apply(self, received: dispatcher.AssignmentSet) -> AssignmentDelta | None:
         """Applies a set and returns the changes, or None if more parts will follow.
 
         Raises:
-            OutOfStep: the set does not apply to the current state.
+            AssignmentSequenceError: the set does not apply to the current state.
         """
         if (
             received.type == dispatcher.ASSIGNMENT_SET_TYPE_INCREMENTAL
             and not self._parts
             and received.applies_to != self.result
         ):
-            raise OutOfStep(
+            raise AssignmentSequenceError(
                 f"the assignment set applies to state {received.applies_to!r}, but the node has {self.result!r}"
             )
         self._parts.append(received)
         if received.more:
             return None
         parts, self._parts = self._parts, []
-        delta = Delta(complete=parts[0].type == dispatcher.ASSIGNMENT_SET_TYPE_COMPLETE)
-        before = self.held
+        delta = AssignmentDelta(complete=parts[0].type == dispatcher.ASSIGNMENT_SET_TYPE_COMPLETE)
+        before = self.assigned
         if delta.complete:
-            self.held = Holdings()
+            self.assigned = AssignedObjects()
         for part in parts:
             for change in part.changes:
                 self._change(change, delta)
         if received.HasField("cluster_subnets"):
-            self.held.cluster_subnets = tuple(received.cluster_subnets.subnets)
+            self.assigned.cluster_subnets = tuple(received.cluster_subnets.subnets)
             delta.subnets_changed = True
         if delta.complete:
-            delta.tasks_removed |= before.tasks.keys() - self.held.tasks.keys()
-            delta.networks_removed = before.networks.keys() - self.held.networks.keys()
-            delta.services_removed = {key: old for key, old in before.services.items() if key not in self.held.services}
+            delta.tasks_removed |= before.tasks.keys() - self.assigned.tasks.keys()
+            delta.networks_removed = before.networks.keys() - self.assigned.networks.keys()
+            delta.services_removed = {
+                key: old for key, old in before.services.items() if key not in self.assigned.services
+            }
         self.result = received.results_in
         return delta
 
@@ -94,29 +96,29 @@ class Assignments:
         """Discards a partially received set after its session has ended."""
         self._parts.clear()
 
-    def _change(self, change: dispatcher.AssignmentChange, delta: Delta) -> None:
+    def _change(self, change: dispatcher.AssignmentChange, delta: AssignmentDelta) -> None:
         item = change.assignment
         remove = change.action == dispatcher.ASSIGNMENT_ACTION_REMOVE
-        held = self.held
+        assigned = self.assigned
         match item.WhichOneof("item"):
             case "task":
-                _put(held.tasks, item.task.id, item.task, remove=remove)
+                _put(assigned.tasks, item.task.id, item.task, remove=remove)
                 (delta.tasks_removed if remove else delta.tasks).add(item.task.id)
                 (delta.tasks if remove else delta.tasks_removed).discard(item.task.id)
             case "secret":
-                _put(held.secrets, item.secret.id, item.secret, remove=remove)
+                _put(assigned.secrets, item.secret.id, item.secret, remove=remove)
             case "config":
-                _put(held.configs, item.config.id, item.config, remove=remove)
+                _put(assigned.configs, item.config.id, item.config, remove=remove)
             case "network":
-                _put(held.networks, item.network.id, item.network, remove=remove)
+                _put(assigned.networks, item.network.id, item.network, remove=remove)
                 (delta.networks_removed if remove else delta.networks).add(item.network.id)
                 (delta.networks if remove else delta.networks_removed).discard(item.network.id)
             case "volume":
-                _put(held.volumes, item.volume.id, item.volume, remove=remove)
+                _put(assigned.volumes, item.volume.id, item.volume, remove=remove)
             case "service":
                 key = item.service.service_id
-                old = held.services.get(key)
-                _put(held.services, key, item.service, remove=remove)
+                old = assigned.services.get(key)
+                _put(assigned.services, key, item.service, remove=remove)
                 if remove:
                     delta.services.discard(key)
                     if old is not None:
@@ -125,7 +127,7 @@ class Assignments:
                     delta.services.add(key)
                     delta.services_removed.pop(key, None)
             case None:
-                raise OutOfStep("received an assignment of an unknown kind; upgrade this node")
+                raise AssignmentSequenceError("received an assignment of an unknown kind; upgrade this node")
 
 
 def _put(table: dict[str, _T], key: str, value: _T, *, remove: bool) -> None:

@@ -11,7 +11,7 @@ from orch_proto import node_pb2 as calls
 
 Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
-LAST_WORD_WAIT_S = 60.0
+FLUSH_TIMEOUT_S = 60.0
 
 
 class ClientStream:
@@ -19,11 +19,11 @@ class ClientStream:
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        self._saying = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
 
-    async def say(self, output: calls.RelayOutput) -> None:
+    async def send(self, output: calls.RelayOutput) -> None:
         """Sends output to the client. Waits if the client reads slowly."""
-        async with self._saying:
+        async with self._send_lock:
             await self._stream.write(dispatcher.RelayUp(output=output))
 
     async def finish(self, listening: asyncio.Task[None]) -> None:
@@ -32,7 +32,7 @@ class ClientStream:
         Cancelling the read or the call instead would discard output that is still in flight.
         """
         await self._stream.done_writing()
-        await asyncio.wait({listening}, timeout=LAST_WORD_WAIT_S)
+        await asyncio.wait({listening}, timeout=FLUSH_TIMEOUT_S)
 
     async def next_input(self) -> calls.RelayInput | None:
         """Returns the next input frame, or None if the client has disconnected."""

@@ -1,11 +1,11 @@
-"""The host's user and group ids that tasks with a user namespace run as."""
+"""The host's user and group IDs that tasks with a user namespace run as."""
 
 from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass
 
-#: Ids per task.
+#: IDs per task.
 RANGE_SIZE = 1 << 16
 #: Starts of all ranges: above those of useradd and systemd (systemd.io/UIDS-GIDS), and below 2^31.
 _STARTS = range(0x7000_0000, 0x7FFE_0000, RANGE_SIZE)
@@ -14,27 +14,27 @@ _NOBODY = 65534
 
 @dataclass(frozen=True, slots=True)
 class IdShift:
-    """Translates ids between a container and the host."""
+    """Translates IDs between a container and the host."""
 
-    #: The host's id for the container's root; 0 without a user namespace.
+    #: The host's ID for the container's root; 0 without a user namespace.
     root: int = 0
 
     @classmethod
     def for_task(cls, task_id: str) -> IdShift:
-        """Returns a task's range. No file on disk has these ids, so they need not be stored or reserved."""
+        """Returns a task's range. No file on disk has these IDs, so they need not be stored or reserved."""
         return cls(_STARTS[zlib.crc32(task_id.encode()) % len(_STARTS)])
 
     @classmethod
     def containing(cls, host_id: int) -> IdShift:
-        """Returns the range that an id of the host lies in, or no shift."""
+        """Returns the range that an ID of the host lies in, or no shift."""
         start = host_id - host_id % RANGE_SIZE
         return cls(start if start in _STARTS else 0)
 
     def to_host(self, inside: int) -> int:
-        """Returns the host's id; an unmapped id becomes the container's nobody."""
+        """Returns the host's ID; an unmapped ID becomes the container's nobody."""
         return self.root + (inside if not self.root or 0 <= inside < RANGE_SIZE else _NOBODY)
 
     def to_container(self, host_id: int) -> int:
-        """Returns the id that the container sees."""
+        """Returns the ID that the container sees."""
         inside = host_id - self.root
         return inside if not self.root or 0 <= inside < RANGE_SIZE else _NOBODY

@@ -22,7 +22,7 @@ from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
 from orch_agent.daemon.agent import NodePaths
 from orch_agent.daemon.api import DaemonService
-from orch_agent.daemon.bootstrap import found_trust, founding_objects
+from orch_agent.daemon.bootstrap import create_trust, initial_objects
 from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode, NodeOptions
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
@@ -31,7 +31,7 @@ from orch_agent.daemon.restore import restore_state
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
-from orch_agent.network.data_path import own_address_of, refuse_port
+from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
 from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
 from orch_model.support import logs
@@ -62,7 +62,7 @@ class Orchd:
         self._state = NodeStateFile(options.state_dir)
         self._address_tracker = AddressTracker(options.state_dir)
         self._identities = IdentityStore(options.state_dir)
-        self._places = NodePaths(
+        self._paths = NodePaths(
             state_dir=options.state_dir,
             run_dir=options.run_dir,
             runtime_root=options.run_dir / "runtime",
@@ -109,10 +109,10 @@ class Orchd:
                 membership = self._load_membership()
                 if membership is not None:
                     # Resume the bootstrap if the previous daemon died while creating the cluster.
-                    await self._enter(
+                    await self._start_member(
                         membership, ManagerStartup(bootstrap=self._bootstrap if self._bootstrap.exists() else None)
                     )
-                await self._until_manager_listens()
+                await self._wait_for_manager()
                 systemd_notify.notify("READY=1")
                 await self._follow_address_until_stopped()
                 if self._member is not None:
@@ -132,23 +132,23 @@ class Orchd:
             Unavailable: the manager did not start in time.
         """
         async with self._membership_change:
-            self._refuse_member("cannot create a cluster")
+            self._require_no_cluster("cannot create a cluster")
             addresses = self._addresses(request)
             if self._options.slirp_socket is None:
-                refuse_port(request.spec.network.data_path_port)
+                check_data_path_port(request.spec.network.data_path_port)
             membership = addresses.membership(new_id(), new_id())
-            founding = await asyncio.to_thread(found_trust, membership)
-            changes = founding_objects(membership, self.hostname, request, founding)
+            trust = await asyncio.to_thread(create_trust, membership)
+            changes = initial_objects(membership, self.hostname, request, trust)
             write_file(self._bootstrap, changes.SerializeToString())  # Contains the root CA's private key.
-            self._identities.save(founding.identity)
+            self._identities.save(trust.identity)
             self._state.save(membership)
-            member = await self._enter(membership, ManagerStartup(bootstrap=self._bootstrap))
-            await member.until_connected("the cluster was created, but its manager did not start")
+            member = await self._start_member(membership, ManagerStartup(bootstrap=self._bootstrap))
+            await member.wait_connected("the cluster was created, but its manager did not start")
             remove_file(self._bootstrap)
             return daemon.InitClusterResponse(
                 node_id=membership.node_id,
                 cluster_id=membership.cluster_id,
-                worker_join_command=self._join_command(founding.worker_token, membership),
+                worker_join_command=self._join_command(trust.worker_token, membership),
             )
 
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
@@ -172,7 +172,7 @@ class Orchd:
             remote = parse_address(request.remote_address, "the address of the cluster's manager")
             previous = self._member
             if previous is None or not previous.may_rejoin(request.token):
-                self._refuse_member("cannot join a cluster")
+                self._require_no_cluster("cannot join a cluster")
             addresses = self._addresses(request)
             joined = await certificate_renewal.join(
                 remote,
@@ -183,18 +183,18 @@ class Orchd:
             )
             identity = joined.identity
             if previous is not None:
-                # A node that the cluster does not know, because it joined after the backup, gets a new id.
+                # A node that the cluster does not know, because it joined after the backup, gets a new ID.
                 membership = replace(
                     previous.membership, node_id=identity.name, cluster_id=identity.cluster_id, managers=joined.managers
                 )
                 await previous.stop()
             else:
-                founded = addresses.membership(identity.name, identity.cluster_id)
-                membership = replace(founded, managers=joined.managers)
+                initial = addresses.membership(identity.name, identity.cluster_id)
+                membership = replace(initial, managers=joined.managers)
             self._identities.save(identity)
             self._state.save(membership)
-            member = await self._enter(membership, ManagerStartup(join=str(remote)))
-            await member.until_connected("the node has joined, but cannot connect to the cluster's leader")
+            member = await self._start_member(membership, ManagerStartup(join=str(remote)))
+            await member.wait_connected("the node has joined, but cannot connect to the cluster's leader")
             role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
             return daemon.JoinClusterResponse(node_id=identity.name, role=role)
 
@@ -206,19 +206,19 @@ class Orchd:
         """
         async with self._membership_change:
             if self.damage is not None and force:
-                notes = self._state.set_manager_state_aside()
+                notes = self._state.archive_manager_state()
                 self._forget_cluster()
                 return [*notes, "the cluster still lists this node: remove it on a manager with orch node rm --force"]
-            member = self._in_cluster("cannot leave")
+            member = self._require_member("cannot leave")
             notes = []
             if member.is_manager:
                 try:
-                    notes += await step_down(self._places.manager_socket, member.membership, force=force)
+                    notes += await step_down(self._paths.manager_socket, member.membership, force=force)
                 except Unavailable:
                     # The manager may be unavailable because the node has just been demoted.
-                    if not await member.ceases_to_be_manager():
+                    if not await member.wait_for_demotion():
                         raise
-            notes += await member.take_down()
+            notes += await member.tear_down()
             self._member = None
             self._forget_cluster()
             return notes
@@ -230,7 +230,7 @@ class Orchd:
             FailedPrecondition: the manager is not locked.
             InvalidArgument: the key is wrong.
         """
-        member = self._in_cluster("cannot unlock")
+        member = self._require_member("cannot unlock")
         manager = member.manager
         if manager is None or not manager.locked:
             raise FailedPrecondition(
@@ -238,12 +238,12 @@ class Orchd:
             )
         await manager.unlock(key)
         try:
-            await member.until_manager_serves("cannot unlock")
+            await member.wait_for_manager("cannot unlock")
         except Unavailable as error:
             if manager.locked:
-                why = "the key does not unlock this manager's state"
+                reason = "the key does not unlock this manager's state"
                 advice = "if the other managers have a quorum, `orch cluster lock --show` prints the key there"
-                raise InvalidArgument("cannot unlock", why, advice) from error
+                raise InvalidArgument("cannot unlock", reason, advice) from error
             raise
 
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
@@ -253,16 +253,16 @@ class Orchd:
             FailedPrecondition: this node is not a manager.
         """
         async with self._membership_change:
-            member = self._in_cluster("cannot recover the cluster")
+            member = self._require_member("cannot recover the cluster")
             if member.manager is None:
                 raise FailedPrecondition(
                     "cannot recover the cluster", "this node is not a manager", "run the command on a surviving manager"
                 )
-            own = member.membership
-            member.managers_changed((own.advertise_address,))
-            await member.manager.go_on_alone()
-            await member.until_manager_serves("recovery has not completed yet")
-            return daemon.RecoverClusterResponse(node_id=own.node_id, cluster_id=own.cluster_id)
+            membership = member.membership
+            member.managers_changed((membership.advertise_address,))
+            await member.manager.force_new_cluster()
+            await member.wait_for_manager("recovery has not completed yet")
+            return daemon.RecoverClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id)
 
     async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
         """Restores a cluster from a backup, with this node as its only manager.
@@ -276,12 +276,12 @@ class Orchd:
             InvalidArgument: the file is not a valid backup.
         """
         async with self._membership_change:
-            self._refuse_member("cannot restore a cluster")
+            self._require_no_cluster("cannot restore a cluster")
             addresses = self._addresses(request)
             membership = await restore_state(backup, self._options.state_dir, addresses)
             self._state.save(membership)
-            member = await self._enter(membership, ManagerStartup())
-            await member.until_connected("the backup was restored, but the manager did not start")
+            member = await self._start_member(membership, ManagerStartup())
+            await member.wait_connected("the backup was restored, but the manager did not start")
             return membership
 
     def shut_down(self, *, remove_everything: bool) -> None:
@@ -295,13 +295,13 @@ class Orchd:
 
     async def _stop(self, member: ClusterNode) -> None:
         if self.remove_everything:
-            await member.take_down()
+            await member.tear_down()
         elif self._is_powering_down or await asyncio.to_thread(is_host_shutting_down):
             await member.shut_down()
         else:
             await member.stop()
 
-    async def _until_manager_listens(self) -> None:
+    async def _wait_for_manager(self) -> None:
         """Waits for this node's manager, but not for a quorum: the other managers may be started after this one."""
         deadline = time.monotonic() + READY_WAIT_S
         while not self._stopping.is_set() and time.monotonic() < deadline:
@@ -336,11 +336,11 @@ class Orchd:
             if member and not is_busy and self._address_tracker.updated(member.membership) != member.membership:
                 async with self._membership_change:
                     await member.stop()
-                    await self._enter(member.membership, ManagerStartup())
+                    await self._start_member(member.membership, ManagerStartup())
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), defaults.ADDRESS_CHECK_INTERVAL_MS / 1000)
 
-    async def _enter(self, membership: NodeMembership, beginning: ManagerStartup) -> ClusterNode:
+    async def _start_member(self, membership: NodeMembership, startup: ManagerStartup) -> ClusterNode:
         options = self._options
         previous, membership = membership, self._address_tracker.updated(membership)
         if membership != previous:
@@ -350,7 +350,7 @@ class Orchd:
         self._member = ClusterNode(
             membership,
             identities=self._identities,
-            places=self._places,
+            paths=self._paths,
             options=NodeOptions(
                 hostname=options.hostname,
                 cgroup_parent=options.cgroup_parent,
@@ -362,10 +362,10 @@ class Orchd:
             state=self._state,
             group=self._group,
         )
-        await self._member.start(beginning)
+        await self._member.start(startup)
         return self._member
 
-    def _in_cluster(self, what: str) -> ClusterNode:
+    def _require_member(self, what: str) -> ClusterNode:
         if self.damage is not None:
             raise self.damage
         if self._member is None:
@@ -376,7 +376,7 @@ class Orchd:
             )
         return self._member
 
-    def _refuse_member(self, what: str) -> None:
+    def _require_no_cluster(self, what: str) -> None:
         if self.damage is not None:
             raise self.damage
         if self._member is not None:
@@ -394,18 +394,18 @@ class Orchd:
             request, advertise_default=self._options.advertise_address, listen_default=self._options.listen_address
         )
         if request.data_path_address and self._options.slirp_socket is None:
-            return replace(found, data_path=own_address_of(found.data_path))
+            return replace(found, data_path=resolve_data_path_address(found.data_path))
         return found
 
 
-def keep_in_memory(run_dir: Path) -> None:
+def ensure_tmpfs(run_dir: Path) -> None:
     """Mounts a tmpfs on the run directory if necessary. It holds secrets and must not survive a reboot."""
     if filesystem_magic(str(run_dir)) != TMPFS_MAGIC:
         mount("tmpfs", str(run_dir), "tmpfs", MS_NOSUID | MS_NODEV, "mode=0711")
         log.info("run_dir.mounted", path=run_dir, why="it was not on a tmpfs")
 
 
-def _locked(path: Path) -> bool:
+def _acquire_lock(path: Path) -> bool:
     """Locks the state directory for the lifetime of this process. Returns False if another process holds the lock.
 
     A recently killed process keeps the lock until its last thread leaves the kernel, which slow disk I/O can delay.
@@ -433,13 +433,13 @@ def main() -> None:
     if os.geteuid() != 0:
         # The rootless parent must be small and single-threaded, so it replaces this process.
         command = outside.command(options.state_dir, options.run_dir, sys.argv[1:])
-        os.execv(command[0], command)  # noqa: S606 -- ourselves
+        os.execv(command[0], command)  # noqa: S606 -- runs orch's own code
     systemd_notify.take_environment()
-    for folder in (options.state_dir, options.run_dir):
-        folder.mkdir(mode=0o711 if folder == options.run_dir else 0o700, parents=True, exist_ok=True)
+    for directory in (options.state_dir, options.run_dir):
+        directory.mkdir(mode=0o711 if directory == options.run_dir else 0o700, parents=True, exist_ok=True)
     if options.slirp_socket is None:
-        keep_in_memory(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
-    if not _locked(options.state_dir / "orchd.lock"):
+        ensure_tmpfs(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
+    if not _acquire_lock(options.state_dir / "orchd.lock"):
         sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or use a different --state-dir")
     # Imported objects live as long as the process, so the garbage collector need not scan them.
     gc.freeze()

@@ -59,9 +59,9 @@ class PacketLink:
         self.name = name
         self.path = path
         #: The number of responses received.
-        self.answers = 0
+        self.responses = 0
         #: The number of connections lost.
-        self.losses = 0
+        self.disconnects = 0
         self.on_event = on_event
         self.on_connected = on_connected
         self._socket: socket.socket | None = None
@@ -97,7 +97,7 @@ class PacketLink:
                     await asyncio.sleep(RECONNECT_FIRST_S)
                     continue
                 except LinkRefused as error:
-                    log.warning("link.greeting_refused", process=self.name, why=str(error))
+                    log.warning("link.handshake_refused", process=self.name, why=str(error))
                     await asyncio.sleep(RECONNECT_LAST_S)
                     continue
                 finally:
@@ -112,7 +112,7 @@ class PacketLink:
         fields: Mapping[str, object] | None = None,
         *,
         timeout_s: float = 30.0,
-        repeat: bool = False,
+        retry: bool = False,
     ) -> JsonObject:
         """Sends a request and returns the response.
 
@@ -120,7 +120,7 @@ class PacketLink:
             operation: the name of the operation.
             fields: the request's fields.
             timeout_s: the total time allowed for connecting and receiving the response.
-            repeat: whether to retry until the timeout if the connection breaks.
+            retry: whether to retry until the timeout if the connection breaks.
 
         Raises:
             LinkLost: the connection broke or the call timed out. The operation may or may not have run, and is safe to
@@ -136,7 +136,7 @@ class PacketLink:
                     try:
                         return await self.call_now(operation, fields)
                     except LinkLost:
-                        if not repeat:
+                        if not retry:
                             raise
                     # The link still appears ready until `run` has noticed the loss.
                     await asyncio.sleep(RECONNECT_FIRST_S)
@@ -178,7 +178,7 @@ class PacketLink:
         self._lost.clear()
         asyncio.get_running_loop().add_reader(connection.fileno(), self._readable)
 
-    def _disconnect(self, why: str) -> None:
+    def _disconnect(self, reason: str) -> None:
         self._ready.clear()
         if self._socket is not None:
             loop = asyncio.get_running_loop()
@@ -186,20 +186,22 @@ class PacketLink:
             loop.remove_writer(self._socket.fileno())
             self._socket.close()
             self._socket = None
-            self.losses += 1
+            self.disconnects += 1
         self._unsent.clear()
         for future in self._in_flight.values():
             if not future.done():
-                future.set_exception(LinkLost(f"{why} during a request to the {self.name} process"))
+                future.set_exception(LinkLost(f"{reason} during a request to the {self.name} process"))
 
     def _send(self, packet: bytes) -> None:
         assert self._socket is not None
         buffer_bytes = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) - _SEND_RESERVE_BYTES
         limit_bytes = min(self._max_request_bytes, buffer_bytes)
         if len(packet) > limit_bytes:
-            why = f"the request to the {self.name} process has {len(packet)} bytes and the limit is {limit_bytes} bytes"
+            reason = (
+                f"the request to the {self.name} process has {len(packet)} bytes and the limit is {limit_bytes} bytes"
+            )
             advice = "raise the sysctl net.core.wmem_max" if limit_bytes == buffer_bytes else "make the service smaller"
-            raise LinkRefused("too_large", f"{why}; {advice}")
+            raise LinkRefused("too_large", f"{reason}; {advice}")
         self._unsent.append(packet)
         if len(self._unsent) == 1 and not self._write():
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)
@@ -250,7 +252,7 @@ class PacketLink:
             if self.on_event is not None:
                 self.on_event(message)
             return
-        self.answers += 1
+        self.responses += 1
         future = self._in_flight.get(message.get("seq", 0))
         if future is None or future.done():
             return  # The caller has stopped waiting.

@@ -36,7 +36,7 @@ class ContainerView:
     #: None while the container is running.
     exit: ContainerExit | None
     #: Whether the container is still starting. If that fails, the runtime drops it and notifies only the requester.
-    being_made: bool = False
+    is_starting: bool = False
     #: Whether the container is frozen.
     paused: bool = False
     #: Requested settings that this host cannot apply.
@@ -84,24 +84,24 @@ class Runtime:
             stdin=request.stdin,
             groups=request.groups,
         )
-        return view_of(protocol.parse_state(await self.link.call(protocol.OP_RUN, {"plan": plan}, repeat=True)))
+        return view_from_state(protocol.parse_state(await self.link.call(protocol.OP_RUN, {"plan": plan}, retry=True)))
 
     async def kill(self, container_id: str, number: int) -> None:
         """Sends a signal to the container's main process."""
-        await self.link.call(protocol.OP_KILL, {"id": container_id, "signal": number}, repeat=True)
+        await self.link.call(protocol.OP_KILL, {"id": container_id, "signal": number}, retry=True)
 
     async def resume(self, container_id: str) -> None:
         """Resumes a paused container. Does nothing if it is running."""
-        await self.link.call(protocol.OP_RESUME, {"id": container_id}, repeat=True)
+        await self.link.call(protocol.OP_RESUME, {"id": container_id}, retry=True)
 
     async def update(self, container_id: str, limits: LimitsPlan) -> None:
         """Changes the limits of a running container atomically."""
-        await self.link.call(protocol.OP_UPDATE, {"id": container_id, "limits": limits}, repeat=True)
+        await self.link.call(protocol.OP_UPDATE, {"id": container_id, "limits": limits}, retry=True)
 
     async def delete(self, container_id: str) -> None:
         """Removes a container, killing it first if necessary. Does nothing if it does not exist."""
         try:
-            await self.link.call(protocol.OP_DELETE, {"id": container_id, "force": True}, repeat=True)
+            await self.link.call(protocol.OP_DELETE, {"id": container_id, "force": True}, retry=True)
         except LinkRefused as error:
             if error.kind != ContainerNotFound.kind:
                 raise
@@ -136,13 +136,13 @@ class Runtime:
             "max_output_bytes": max_output_bytes,
             "reap": reap,
         }
-        answer = await self.link.call(protocol.OP_EXEC, fields, timeout_s=timeout_s + EXEC_SPARE_S)
-        return protocol.parse_exec(answer)
+        response = await self.link.call(protocol.OP_EXEC, fields, timeout_s=timeout_s + EXEC_SPARE_S)
+        return protocol.parse_exec(response)
 
     async def containers(self) -> dict[str, ContainerView]:
         """Returns all containers by ID, without waiting for the link to become ready."""
-        answer = await self.link.call_now(protocol.OP_LIST, {"brief": True})
-        views = (view_of(protocol.parse_state(entry)) for entry in answer["containers"])
+        response = await self.link.call_now(protocol.OP_LIST, {"brief": True})
+        views = (view_from_state(protocol.parse_state(entry)) for entry in response["containers"])
         return {view.id: view for view in views}
 
     async def subscribe(self) -> None:
@@ -151,28 +151,28 @@ class Runtime:
 
     async def stats(self) -> list[protocol.ContainerStats]:
         """Returns the counters of all running containers."""
-        answer = await self.link.call(protocol.OP_STATS, {"ids": None}, timeout_s=STATS_WAIT_S)
-        return [protocol.parse_stats(entry) for entry in answer["stats"]]
+        response = await self.link.call(protocol.OP_STATS, {"ids": None}, timeout_s=STATS_WAIT_S)
+        return [protocol.parse_stats(entry) for entry in response["stats"]]
 
 
-def exit_of(event: protocol.ExitEvent) -> ContainerExit:
+def exit_from_event(event: protocol.ExitEvent) -> ContainerExit:
     """Returns the exit status in an exit event."""
     return ContainerExit(event.code, event.oom_killed, event.finished_at_unix_ms)
 
 
-def view_of(state: protocol.ContainerState) -> ContainerView:
+def view_from_state(state: protocol.ContainerState) -> ContainerView:
     """Converts the supervisor's container state into the agent's representation."""
     ended = None
     if state.status == protocol.STATUS_EXITED:
         code = state.exit_code if state.exit_known else None
         ended = ContainerExit(code, state.oom_killed, state.finished_at_unix_ms)
-    being_made = state.status in (protocol.STATUS_CREATING, protocol.STATUS_CREATED)
+    is_starting = state.status in (protocol.STATUS_CREATING, protocol.STATUS_CREATED)
     return ContainerView(
         state.id,
         state.pid,
         state.started_at_unix_ms,
         ended,
-        being_made,
+        is_starting,
         state.status == protocol.STATUS_PAUSED,
         tuple(state.warnings),
     )

@@ -34,9 +34,9 @@ def unconfine(config: dict[str, Any], *, keep_seccomp: bool = False) -> None:
     if not keep_seccomp:
         linux.pop("seccomp", None)
     config["process"]["noNewPrivileges"] = False
-    mine = own_capabilities()
+    available = own_capabilities()
     sets = config["process"]["capabilities"]
-    config["process"]["capabilities"] = {kind: [name for name in sets[kind] if name in mine] for kind in sets}
+    config["process"]["capabilities"] = {kind: [name for name in sets[kind] if name in available] for kind in sets}
     linux["maskedPaths"] = []
     linux["readonlyPaths"] = []
     linux["resources"]["devices"] = [{"allow": True, "access": "rwm"}]
@@ -65,16 +65,16 @@ def device_at(path: Path, target: str) -> dict[str, Any] | None:
     }
 
 
-def _host_devices(folder: Path = Path("/dev")) -> list[dict[str, Any]]:
+def _host_devices(directory: Path = Path("/dev")) -> list[dict[str, Any]]:
     """Returns all of the node's devices except those that every container has."""
     found: list[Mapping[str, Any]] = []
-    folders = [folder]
-    while folders:
-        for entry in sorted(folders.pop().iterdir()):
-            if entry.name in _OWN or (entry.parent == folder and entry.name in _STANDARD) or entry.is_symlink():
+    directories = [directory]
+    while directories:
+        for entry in sorted(directories.pop().iterdir()):
+            if entry.name in _OWN or (entry.parent == directory and entry.name in _STANDARD) or entry.is_symlink():
                 continue
             if entry.is_dir():
-                folders.append(entry)
+                directories.append(entry)
             elif (device := device_at(entry, str(entry))) is not None and len(found) < MAX_DEVICES:
                 found.append(device)
     return [dict(device) for device in found]

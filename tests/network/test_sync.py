@@ -10,8 +10,8 @@ import pytest
 
 from network.conftest import Lab
 from network.netlab import FRONT, addresses, resolve, task, until
-from orch_agent.assignments import Delta, Holdings
-from orch_agent.network.desired_state import Here
+from orch_agent.assignments import AssignedObjects, AssignmentDelta
+from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_network import limits
@@ -27,7 +27,7 @@ class Agent:
     def __init__(self, lab: Lab, packet_bytes: int = limits.MAX_MESSAGE_BYTES) -> None:
         path = lab.root / "network.sock"
         self.link = PacketLink("network", path, on_connected=self._connected, max_request_bytes=packet_bytes)
-        self.sync = NetworkSync(self.link, Here("node"), lambda: ["asker"])
+        self.sync = NetworkSync(self.link, LocalNode("node"), lambda: ["asker"])
         self.requests: list[asyncio.Task[JsonObject]] = []
         self.network = Network(id=FRONT.id)
         self.network.spec.annotations.name = FRONT.name
@@ -39,12 +39,12 @@ class Agent:
         await self.sync.connected()
 
     def assign(self) -> None:
-        held = Holdings(networks={FRONT.id: self.network}, services={"web": self.web})
-        self.requests += self.sync.apply(held, Delta(networks={FRONT.id}, services={"web"}))
+        held = AssignedObjects(networks={FRONT.id: self.network}, services={"web": self.web})
+        self.requests += self.sync.apply(held, AssignmentDelta(networks={FRONT.id}, services={"web"}))
 
     def withdraw(self) -> None:
-        delta = Delta(networks_removed={FRONT.id}, services_removed={"web": self.web})
-        self.requests += self.sync.apply(Holdings(), delta)
+        delta = AssignmentDelta(networks_removed={FRONT.id}, services_removed={"web": self.web})
+        self.requests += self.sync.apply(AssignedObjects(), delta)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -152,8 +152,8 @@ def test_a_refused_service_does_not_block_the_others(lab: Lab, net: NetworkClien
         early.networks.add(network_id=FRONT.id).endpoints.add(task_id="t", node_id="node", address="10.0.9.3")
         publish(early, range(8080, 8081))
         publish(agent.web, range(8081, 8082))
-        held = Holdings(networks={FRONT.id: agent.network}, services={"early": early, "web": agent.web})
-        agent.sync.apply(held, Delta(complete=True))
+        held = AssignedObjects(networks={FRONT.id: agent.network}, services={"early": early, "web": agent.web})
+        agent.sync.apply(held, AssignmentDelta(complete=True))
         async with agent.running():
             desired = (await agent.link.call("status"))["wanted"]
         assert (desired["services"], desired["ports"]) == (1, 1)

@@ -101,13 +101,13 @@ class SimulatedAgent:
             if loop.time() - self._heard_s < defaults.ALONE_AFTER_MS / 1000:
                 continue
             present = [self._as_it_is(local) for local in self._local.values()]
-            for task in offline_restarts.successors(
+            for task in offline_restarts.replacements(
                 present, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new
             ):
-                self._made[task.id] = offline_restarts.as_told(task)
+                self._made[task.id] = offline_restarts.to_replacement(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
-            turns = offline_restarts.whose_turn_has_come(
-                present, alone_since_ms=int(self._heard_s * 1000), now_ms=int(loop.time() * 1000)
+            turns = offline_restarts.due_to_start(
+                present, offline_since_ms=int(self._heard_s * 1000), now_ms=int(loop.time() * 1000)
             )
             for task_id in turns:
                 local = self._local[task_id]

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.descriptors import receive_descriptor
-from orch_agent.containers.streams import CallerStreams
-from orch_agent.containers.supervisor_connection import Conversation
+from orch_agent.containers.streams import StreamForwarder
+from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.controller import TaskController
 from orch_model.support import logs
@@ -24,23 +24,23 @@ from orch_runtime import names
 
 log = logs.get("containers")
 PIPE_BYTES = 1 << 20
-END_WAIT_S = 15.0
+EXIT_TIMEOUT_S = 15.0
 
 
-class Attachment(CallerStreams):
+class Attachment(StreamForwarder):
     """A client that is attached to a task.
 
     Args:
         call: the client's request.
-        caller: the stream to the client.
+        client: the stream to the client.
         controller: the task's controller.
         runtime_socket: the supervisor's socket.
     """
 
     def __init__(
-        self, call: calls.AttachCall, caller: ClientStream, controller: TaskController, runtime_socket: Path
+        self, call: calls.AttachCall, client: ClientStream, controller: TaskController, runtime_socket: Path
     ) -> None:
-        super().__init__(caller)
+        super().__init__(client)
         self._call = call
         self._controller = controller
         self._runtime_socket = runtime_socket
@@ -51,7 +51,7 @@ class Attachment(CallerStreams):
         Raises:
             LinkLost, LinkRefused: the client cannot be attached.
         """
-        await self._begin()
+        await self._attach()
         self.start_pumps()
         listening = asyncio.get_running_loop().create_task(self.listen())
         try:
@@ -59,10 +59,10 @@ class Attachment(CallerStreams):
             while listening in waiting and len(waiting) > 1:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if not listening.done():
-                await self._tell_end()
-                await self._caller.finish(listening)
+                await self._report_exit()
+                await self._client.finish(listening)
             elif self.detached:
-                await self._caller.say(calls.RelayOutput(result=calls.RelayResult()))
+                await self._client.send(calls.RelayOutput(result=calls.RelayResult()))
             else:
                 listening.result()
         finally:
@@ -73,66 +73,66 @@ class Attachment(CallerStreams):
         """Sends a signal to the task's main process."""
         task_id = self._controller.task.id
         try:
-            async with Conversation(self._runtime_socket) as conversation:
-                await conversation.call(names.OP_KILL, {"id": task_id, "signal": number})
+            async with SupervisorConnection(self._runtime_socket) as supervisor:
+                await supervisor.call(names.OP_KILL, {"id": task_id, "signal": number})
         except (LinkRefused, LinkLost) as error:
-            log.info("attach.signal_unsent", task=task_id, why=str(error))
+            log.info("attach.signal_failed", task=task_id, why=str(error))
 
     def end_input(self) -> None:
         """Leaves the task's input open, because other clients may still use it."""
 
-    async def _begin(self) -> None:
+    async def _attach(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        given = [theirs.fileno()]
+        descriptors = [theirs.fileno()]
         with ours, theirs:
-            ours.setblocking(False)  # noqa: FBT003 -- the library's own
+            ours.setblocking(False)  # noqa: FBT003 -- positional-only API
             try:
                 for stream in ("stdout", "stderr"):
                     reader, writer = os.pipe2(os.O_CLOEXEC)
-                    given.append(writer)
+                    descriptors.append(writer)
                     self.outputs.append((reader, stream))
                     os.set_blocking(reader, False)
-                    _widen(writer)
-                async with Conversation(self._runtime_socket) as conversation:
-                    _, answer = conversation.send(names.OP_ATTACH, {"id": self._controller.task.id}, given)
-                    kind = await answer
+                    _enlarge_pipe(writer)
+                async with SupervisorConnection(self._runtime_socket) as supervisor:
+                    _, response = supervisor.send(names.OP_ATTACH, {"id": self._controller.task.id}, descriptors)
+                    kind = await response
             except BaseException:
                 self.close()
                 raise
             finally:
-                for writer in given[1:]:
+                for writer in descriptors[1:]:
                     os.close(writer)
             theirs.close()
-            held = await receive_descriptor(ours)
+            input_fd = await receive_descriptor(ours)
         if kind["terminal"]:
-            self.terminal = held
+            self.terminal = input_fd
         if kind["stdin"] and not self._call.no_stdin:
-            self.stdin = held
-        elif held >= 0 and not kind["terminal"]:
-            os.close(held)
+            self.stdin = input_fd
+        elif input_fd >= 0 and not kind["terminal"]:
+            os.close(input_fd)
         if self.terminal >= 0 and self._call.rows:
             # A size change makes the program redraw, so a client that attaches later sees the whole screen.
             self.resize(self._call.rows + 1, self._call.columns)
             self.resize(self._call.rows, self._call.columns)
         kinds = calls.AttachedStreams(terminal=self.terminal >= 0, stdin=self.stdin >= 0)
-        await self._caller.say(calls.RelayOutput(attached=kinds))
+        await self._client.send(calls.RelayOutput(attached=kinds))
 
-    async def _tell_end(self) -> None:
+    async def _report_exit(self) -> None:
         """Reports why the streams closed: either the task exited or the runtime was restarted."""
         try:
-            async with asyncio.timeout(END_WAIT_S):
-                await self._controller.output_over.wait()
+            async with asyncio.timeout(EXIT_TIMEOUT_S):
+                await self._controller.output_closed.wait()
         except TimeoutError:
-            why = b"orch: the node's runtime was restarted, which ended this; the task runs on: attach again\n"
-            await self._caller.say(calls.RelayOutput(exec_output=calls.ExecOutput(stderr=why)))
+            reason = b"orch: the node's runtime was restarted, which detached you from the running task; attach again\n"
+            await self._client.send(calls.RelayOutput(exec_output=calls.ExecOutput(stderr=reason)))
         status = self._controller.status.container
         code = status.exit_code if status.HasField("exit_code") else None
-        await self._caller.say(calls.RelayOutput(result=calls.RelayResult(exit_code=code)))
+        await self._client.send(calls.RelayOutput(result=calls.RelayResult(exit_code=code)))
 
 
-def _widen(pipe: int) -> None:
+def _enlarge_pipe(pipe: int) -> None:
     """Enlarges a pipe to absorb short client stalls. The size is unchanged if the kernel's limit is lower."""
     try:
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except PermissionError:
-        log.debug("attach.small_pipe")
+        log.debug("attach.pipe_not_enlarged")

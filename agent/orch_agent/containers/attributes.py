@@ -15,12 +15,12 @@ from contextlib import suppress
 from orch_agent.id_ranges import IdShift
 
 _HEADER = "SCHILY.xattr."
-_KEPT = ("user.", "security.capability", "system.posix_acl_")
-_NEVER = "user.overlay."
-_NOT_POSSIBLE = {errno.ENOTSUP, errno.EPERM, errno.ENOSPC, errno.E2BIG}
+_COPIED_PREFIXES = ("user.", "security.capability", "system.posix_acl_")
+_EXCLUDED_PREFIX = "user.overlay."
+_IGNORED_ERRORS = {errno.ENOTSUP, errno.EPERM, errno.ENOSPC, errno.E2BIG}
 # include/uapi/linux/posix_acl.h: the entries that name a user or a group.
 _ACL_TAGS_WITH_ID = (0x02, 0x08)
-# include/uapi/linux/capability.h: revision 3 is revision 2 followed by the id of the namespace's root.
+# include/uapi/linux/capability.h: revision 3 is revision 2 followed by the ID of the namespace's root.
 _CAPABILITY_V2_BYTES = 20
 
 
@@ -40,10 +40,10 @@ def _translate(name: str, value: bytes, convert: Callable[[int], int]) -> bytes:
 
 def is_copied(name: str) -> bool:
     """Returns whether an attribute is copied with its file."""
-    return name.startswith(_KEPT) and not name.startswith(_NEVER)
+    return name.startswith(_COPIED_PREFIXES) and not name.startswith(_EXCLUDED_PREFIX)
 
 
-def headers_of(descriptor: int, shift: IdShift) -> dict[str, str]:
+def to_headers(descriptor: int, shift: IdShift) -> dict[str, str]:
     """Returns the tar headers for the attributes of an open file or directory. An O_PATH descriptor is sufficient."""
     path = f"/proc/self/fd/{descriptor}"
     headers = {}
@@ -55,7 +55,7 @@ def headers_of(descriptor: int, shift: IdShift) -> dict[str, str]:
     return headers
 
 
-def set_from(headers: Mapping[str, str], descriptor: int, shift: IdShift) -> None:
+def apply_headers(headers: Mapping[str, str], descriptor: int, shift: IdShift) -> None:
     """Applies the attributes in tar headers to an open file or directory.
 
     Raises:
@@ -68,5 +68,5 @@ def set_from(headers: Mapping[str, str], descriptor: int, shift: IdShift) -> Non
         try:
             os.setxattr(descriptor, name, _translate(name, value.encode(errors="surrogateescape"), shift.to_host))
         except OSError as error:
-            if error.errno not in _NOT_POSSIBLE:
+            if error.errno not in _IGNORED_ERRORS:
                 raise

@@ -10,26 +10,26 @@ from typing import Any
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.descriptors import receive_descriptor
-from orch_agent.containers.streams import CallerStreams
-from orch_agent.containers.supervisor_connection import Conversation
+from orch_agent.containers.streams import StreamForwarder
+from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
 
 
-class Command(CallerStreams):
+class Command(StreamForwarder):
     """A command that runs in a container on behalf of a client.
 
     Args:
         call: the command and its options.
-        caller: the stream to the client.
-        conversation: the supervisor connection. Closing it kills the command unless the client has detached.
+        client: the stream to the client.
+        supervisor: the supervisor connection. Closing it kills the command unless the client has detached.
     """
 
-    def __init__(self, call: calls.ExecCall, caller: ClientStream, conversation: Conversation) -> None:
-        super().__init__(caller)
+    def __init__(self, call: calls.ExecCall, client: ClientStream, supervisor: SupervisorConnection) -> None:
+        super().__init__(client)
         self._call = call
-        self._conversation = conversation
+        self._supervisor = supervisor
         self._sequence = 0
 
     async def run(self) -> None:
@@ -38,34 +38,34 @@ class Command(CallerStreams):
         Raises:
             LinkLost: the runtime is unreachable.
         """
-        answer = await (self._begin_on_terminal() if self._call.tty else self._begin_on_pipes())
+        response = await (self._start_with_terminal() if self._call.tty else self._start_with_pipes())
         loop = asyncio.get_running_loop()
         self.start_pumps()
-        telling = loop.create_task(self._tell_start())
+        reporting = loop.create_task(self._report_started())
         listening = loop.create_task(self.listen())
         try:
-            waiting: set[asyncio.Future[Any]] = {answer, listening}
+            waiting: set[asyncio.Future[Any]] = {response, listening}
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            if answer.done():
-                await self._finish(answer)
-                await self._caller.finish(listening)
+            if response.done():
+                await self._finish(response)
+                await self._client.finish(listening)
             elif self.detached:
-                await self._leave()
+                await self._detach()
             else:
                 listening.result()
         finally:
-            telling.cancel()
+            reporting.cancel()
             listening.cancel()
             self.close()
 
-    async def _leave(self) -> None:
+    async def _detach(self) -> None:
         """Hands the command's streams to the supervisor, which discards the output so that the command never blocks."""
         self.end_input()
         fields = {"exec": self._sequence}
-        _, left = self._conversation.send(names.OP_EXEC_LEAVE, fields, [fd for fd, _ in self.outputs])
+        _, detached = self._supervisor.send(names.OP_EXEC_LEAVE, fields, [fd for fd, _ in self.outputs])
         with suppress(LinkRefused):  # The command has already exited.
-            await left
-        await self._caller.say(calls.RelayOutput(result=calls.RelayResult()))
+            await detached
+        await self._client.send(calls.RelayOutput(result=calls.RelayResult()))
 
     def _fields(self) -> dict[str, Any]:
         call = self._call
@@ -83,7 +83,7 @@ class Command(CallerStreams):
             "columns": call.columns,
         }
 
-    async def _begin_on_pipes(self) -> asyncio.Future[dict[str, Any]]:
+    async def _start_with_pipes(self) -> asyncio.Future[dict[str, Any]]:
         theirs: list[int] = []
         try:
             for number, stream in ((0, ""), (1, "stdout"), (2, "stderr")):
@@ -95,7 +95,7 @@ class Command(CallerStreams):
                     self.stdin = ours
                 else:
                     self.outputs.append((ours, stream))
-            self._sequence, answer = self._conversation.send(names.OP_EXEC, self._fields(), theirs)
+            self._sequence, response = self._supervisor.send(names.OP_EXEC, self._fields(), theirs)
         except BaseException:
             self.close()
             raise
@@ -104,17 +104,17 @@ class Command(CallerStreams):
                 os.close(descriptor)
         if not self._call.interactive:
             self.close_stdin()
-        return answer
+        return response
 
-    async def _begin_on_terminal(self) -> asyncio.Future[dict[str, Any]]:
+    async def _start_with_terminal(self) -> asyncio.Future[dict[str, Any]]:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
-            ours.setblocking(False)  # noqa: FBT003 -- the library's own
-            self._sequence, answer = self._conversation.send(names.OP_EXEC, self._fields(), [theirs.fileno()])
+            ours.setblocking(False)  # noqa: FBT003 -- positional-only API
+            self._sequence, response = self._supervisor.send(names.OP_EXEC, self._fields(), [theirs.fileno()])
             theirs.close()
             receiving = asyncio.get_running_loop().create_task(receive_descriptor(ours))
             try:
-                waiting: set[asyncio.Future[Any]] = {answer, receiving}
+                waiting: set[asyncio.Future[Any]] = {response, receiving}
                 await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 terminal = receiving.result() if receiving.done() else -1
             finally:
@@ -124,33 +124,33 @@ class Command(CallerStreams):
             os.set_blocking(terminal, False)
             self.stdin = self.terminal = terminal
             self.outputs = [(terminal, "stdout")]
-        return answer
+        return response
 
-    async def _tell_start(self) -> None:
-        await self._conversation.started.wait()
-        await self._caller.say(calls.RelayOutput(ready=True))
+    async def _report_started(self) -> None:
+        await self._supervisor.started.wait()
+        await self._client.send(calls.RelayOutput(ready=True))
 
     async def signal(self, number: int) -> None:
         """Sends a signal to the command."""
         try:
-            await self._conversation.call(names.OP_EXEC_SIGNAL, {"exec": self._sequence, "signal": number})
+            await self._supervisor.call(names.OP_EXEC_SIGNAL, {"exec": self._sequence, "signal": number})
         except (LinkRefused, LinkLost):
             return  # The command has already exited; its result reports that.
 
-    async def _finish(self, answer: asyncio.Future[dict[str, Any]]) -> None:
+    async def _finish(self, response: asyncio.Future[dict[str, Any]]) -> None:
         """Sends the remaining output and the exit status. Does not wait for children that keep the streams open."""
-        self._over.set()
+        self._closed.set()
         try:
-            result = answer.result()
+            result = response.result()
         except (LinkRefused, LinkLost) as error:
             # Report the error now: the client's frames are not read after this point.
             failure = calls.CallError(code="FAILED_PRECONDITION", message=str(error))
-            await self._caller.say(calls.RelayOutput(error=failure))
+            await self._client.send(calls.RelayOutput(error=failure))
             return
         if self._pumps:
             await asyncio.wait(self._pumps)
-        why = str(result.get("output", ""))
-        if why:
-            message = calls.ExecOutput(stderr=f"orch: cannot run the command: {why}\n".encode())
-            await self._caller.say(calls.RelayOutput(exec_output=message))
-        await self._caller.say(calls.RelayOutput(result=calls.RelayResult(exit_code=int(result["exit_code"]))))
+        reason = str(result.get("output", ""))
+        if reason:
+            message = calls.ExecOutput(stderr=f"orch: cannot run the command: {reason}\n".encode())
+            await self._client.send(calls.RelayOutput(exec_output=message))
+        await self._client.send(calls.RelayOutput(result=calls.RelayResult(exit_code=int(result["exit_code"]))))

@@ -62,18 +62,18 @@ def _is_kernel_filesystem(descriptor: int) -> bool:
 # ---- out -------------------------------------------------------------------------------------------------------------
 
 
-class _Exactly:
+class _FixedSizeReader:
     """Reads exactly as many bytes as the tar header declares, even if the file grows or shrinks."""
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
         self._file = file
-        self._left = size_bytes
+        self._remaining = size_bytes
 
     def read(self, count: int) -> bytes:
-        wanted = min(count, self._left)
-        data = self._file.read(wanted)
-        self._left -= wanted
-        return data + bytes(wanted - len(data))
+        size = min(count, self._remaining)
+        data = self._file.read(size)
+        self._remaining -= size
+        return data + bytes(size - len(data))
 
 
 class Packer:
@@ -93,7 +93,7 @@ class Packer:
             info.uid, info.gid = self._shift.to_container(status.st_uid), self._shift.to_container(status.st_gid)
             info.mtime = int(status.st_mtime)
             if stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode):
-                info.pax_headers = attributes.headers_of(descriptor, self._shift)
+                info.pax_headers = attributes.to_headers(descriptor, self._shift)
             if stat.S_ISDIR(status.st_mode):
                 info.type = tarfile.DIRTYPE
                 self._tar.addfile(info)
@@ -120,29 +120,29 @@ class Packer:
                 return
         info.size = status.st_size
         with Path(f"/proc/self/fd/{descriptor}").open("rb", buffering=0) as file:
-            self._tar.addfile(info, _Exactly(file, status.st_size))  # type: ignore[arg-type]  # it is only read
+            self._tar.addfile(info, _FixedSizeReader(file, status.st_size))  # type: ignore[arg-type]  # it is only read
 
     def _add_entries(self, descriptor: int, name: str, depth: int) -> None:
-        folder = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        directory = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            for entry in sorted(os.listdir(folder)):  # noqa: PTH208 -- a descriptor has no path
+            for entry in sorted(os.listdir(directory)):  # noqa: PTH208 -- a descriptor has no path
                 try:
-                    child = os.open(entry, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
+                    child = os.open(entry, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
                 except FileNotFoundError:
                     continue  # Removed since the listing.
                 self.add(child, f"{name}/{entry}", depth + 1)
         finally:
-            os.close(folder)
+            os.close(directory)
 
 
-def copy_out(root: int, wish: dict[str, Any], output: BinaryIO) -> None:
+def copy_out(root: int, request: dict[str, Any], output: BinaryIO) -> None:
     """Writes a file or directory to `output` as a tar archive.
 
     Raises:
         CopyFailedError: the path does not exist.
     """
-    path = str(wish["path"])
-    follow = wish["follow_link"] or path.endswith(("/", "/."))
+    path = str(request["path"])
+    follow = request["follow_link"] or path.endswith(("/", "/."))
     descriptor = _resolve(root, path, os.O_PATH | (0 if follow else os.O_NOFOLLOW))
     with tarfile.open(
         fileobj=output, mode="w|", format=tarfile.PAX_FORMAT, bufsize=COPY_BYTES, encoding="utf-8"
@@ -182,14 +182,14 @@ class Destination:
         return "/".join((self.base.rstrip("/"), *parts)) or "/"
 
 
-def destination(root: int, wish: dict[str, Any]) -> Destination:
+def destination(root: int, request: dict[str, Any]) -> Destination:
     """Chooses the destination as Docker does: into an existing directory, over an existing file, or a new name.
 
     Raises:
         CopyFailedError: none of these applies.
     """
-    path, name = str(wish["path"]), str(wish["source_name"])
-    is_directory = bool(wish["source_is_directory"])
+    path, name = str(request["path"]), str(request["source_name"])
+    is_directory = bool(request["source_is_directory"])
     try:
         descriptor = open_in_root(root, path, os.O_PATH)
     except KernelError as error:
@@ -205,7 +205,7 @@ def destination(root: int, wish: dict[str, Any]) -> Destination:
     if stat.S_ISDIR(status.st_mode):
         if not name:
             return Destination(path, "")
-        return Destination(path if wish["contents_only"] else f"{path.rstrip('/')}/{name}", name)
+        return Destination(path if request["contents_only"] else f"{path.rstrip('/')}/{name}", name)
     if is_directory or not name:
         raise CopyFailedError("FAILED_PRECONDITION", f"{path}: cannot overwrite a file with a directory")
     if not stat.S_ISREG(status.st_mode):
@@ -216,24 +216,24 @@ def destination(root: int, wish: dict[str, Any]) -> Destination:
 class ContainerUnpacker:
     """Extracts a tar archive inside a container's root."""
 
-    def __init__(self, root: int, where: Destination, *, keep_owners: bool) -> None:
+    def __init__(self, root: int, target: Destination, *, keep_owners: bool) -> None:
         self._root = root
-        self._where = where
+        self._destination = target
         self._shift = _id_shift(root)
         self._keep_owners = keep_owners
-        self._folders: list[tuple[str, tarfile.TarInfo]] = []
+        self._directories: list[tuple[str, tarfile.TarInfo]] = []
         self._skipped_devices: set[str] = set()
         self._known_parents: set[str] = set()
 
-    def place_all(self, tar: tarfile.TarFile) -> None:
+    def extract_all(self, tar: tarfile.TarFile) -> None:
         """Extracts every entry, then restores directory timestamps.
 
         Raises:
             CopyFailedError: an entry cannot be extracted. Earlier entries remain in place.
         """
         for info in tar:
-            self._place(info, tar)
-        for path, info in reversed(self._folders):
+            self._extract(info, tar)
+        for path, info in reversed(self._directories):
             descriptor = open_in_root(self._root, path, os.O_RDONLY | os.O_DIRECTORY)
             try:
                 os.utime(descriptor, (info.mtime, info.mtime))
@@ -245,8 +245,8 @@ class ContainerUnpacker:
         return self._shift.to_host(uid), self._shift.to_host(gid)
 
     def _parent(self, path: str) -> tuple[int, str]:
-        folder, _, name = path.rstrip("/").rpartition("/")
-        descriptor = _resolve(self._root, folder or "/", os.O_RDONLY | os.O_DIRECTORY)
+        directory, _, name = path.rstrip("/").rpartition("/")
+        descriptor = _resolve(self._root, directory or "/", os.O_RDONLY | os.O_DIRECTORY)
         if _is_kernel_filesystem(descriptor):
             os.close(descriptor)
             raise CopyFailedError("PERMISSION_DENIED", f"{path}: cannot copy into a kernel file system")
@@ -254,33 +254,33 @@ class ContainerUnpacker:
 
     def _make_parents(self, path: str) -> None:
         """Creates the directories between the destination and an entry, which an archive need not list."""
-        folder = self._where.base.rstrip("/")
-        for part in path.removeprefix(folder).split("/")[1:-1]:
-            folder = f"{folder}/{part}"
-            if folder not in self._known_parents:
+        directory = self._destination.base.rstrip("/")
+        for part in path.removeprefix(directory).split("/")[1:-1]:
+            directory = f"{directory}/{part}"
+            if directory not in self._known_parents:
                 implied = tarfile.TarInfo(part)
                 implied.mode, implied.mtime = 0o755, int(time.time())
-                self._place_folder(folder, implied)
-                self._known_parents.add(folder)
+                self._extract_directory(directory, implied)
+                self._known_parents.add(directory)
 
-    def _place(self, info: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
-        path = self._where.target(info.name)
+    def _extract(self, info: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
+        path = self._destination.target(info.name)
         if (
             info.ischr()
             or info.isblk()
-            or (info.islnk() and self._where.target(info.linkname) in self._skipped_devices)
+            or (info.islnk() and self._destination.target(info.linkname) in self._skipped_devices)
         ):
             self._skipped_devices.add(path)
             return
         self._skipped_devices.discard(path)
-        if info.islnk() and self._where.target(info.linkname) == path:
+        if info.islnk() and self._destination.target(info.linkname) == path:
             return  # GNU tar writes this for a file that is listed twice
         self._make_parents(path)
-        if self._where.in_place and info.isreg():
-            _fill(_open_over(self._root, path), tar.extractfile(info), self._shift)
+        if self._destination.in_place and info.isreg():
+            _write_file(_open_for_overwrite(self._root, path), tar.extractfile(info), self._shift)
             return
         if info.isdir():
-            self._place_folder(path, info)
+            self._extract_directory(path, info)
             return
         parent, name = self._parent(path)
         try:
@@ -289,7 +289,7 @@ class ContainerUnpacker:
                 descriptor = os.open(
                     name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=parent
                 )
-                _fill(descriptor, tar.extractfile(info), self._shift, owner=self._owner(info), info=info)
+                _write_file(descriptor, tar.extractfile(info), self._shift, owner=self._owner(info), info=info)
             elif info.issym():
                 os.symlink(info.linkname, name, dir_fd=parent)
                 os.chown(name, *self._owner(info), dir_fd=parent, follow_symlinks=False)
@@ -303,7 +303,7 @@ class ContainerUnpacker:
         finally:
             os.close(parent)
 
-    def _place_folder(self, path: str, info: tarfile.TarInfo) -> None:
+    def _extract_directory(self, path: str, info: tarfile.TarInfo) -> None:
         if path.strip("/"):
             parent, name = self._parent(path)
             try:
@@ -318,20 +318,20 @@ class ContainerUnpacker:
             try:
                 os.fchown(descriptor, *self._owner(info))
                 os.fchmod(descriptor, info.mode & 0o7777)
-                attributes.set_from(info.pax_headers, descriptor, self._shift)
+                attributes.apply_headers(info.pax_headers, descriptor, self._shift)
             finally:
                 os.close(descriptor)
-            self._folders.append((path, info))
+            self._directories.append((path, info))
 
     def _link(self, info: tarfile.TarInfo, parent: int, name: str) -> None:
-        source = _resolve(self._root, self._where.target(info.linkname), os.O_PATH | os.O_NOFOLLOW)
+        source = _resolve(self._root, self._destination.target(info.linkname), os.O_PATH | os.O_NOFOLLOW)
         try:
             os.link(f"/proc/self/fd/{source}", name, dst_dir_fd=parent, follow_symlinks=True)
         finally:
             os.close(source)
 
 
-def _open_over(root: int, path: str) -> int:
+def _open_for_overwrite(root: int, path: str) -> int:
     """Opens a regular file for overwriting. Checks the type first: opening a device or pipe has side effects."""
     found = _resolve(root, path, os.O_PATH)
     try:
@@ -353,7 +353,7 @@ def _remove(parent: int, name: str, path: str) -> None:
         raise CopyFailedError("FAILED_PRECONDITION", f"{path}: cannot overwrite a directory with a file") from error
 
 
-def _fill(
+def _write_file(
     descriptor: int,
     source: IO[bytes] | None,
     shift: IdShift,
@@ -372,32 +372,32 @@ def _fill(
         if owner is not None and info is not None:
             os.fchown(file.fileno(), *owner)
             os.fchmod(file.fileno(), info.mode & 0o7777)
-            attributes.set_from(info.pax_headers, file.fileno(), shift)
+            attributes.apply_headers(info.pax_headers, file.fileno(), shift)
             os.utime(file.fileno(), (info.mtime, info.mtime))
 
 
-def copy_in(root: int, wish: dict[str, Any], source: BinaryIO) -> None:
+def copy_in(root: int, request: dict[str, Any], source: BinaryIO) -> None:
     """Extracts a tar archive into the container.
 
     Raises:
         CopyFailedError: the archive cannot be read or extracted.
     """
-    where = destination(root, wish)
+    target = destination(root, request)
     try:
         with tarfile.open(fileobj=source, mode="r|*", bufsize=COPY_BYTES, encoding="utf-8") as tar:
-            ContainerUnpacker(root, where, keep_owners=bool(wish["keep_owners"])).place_all(tar)
+            ContainerUnpacker(root, target, keep_owners=bool(request["keep_owners"])).extract_all(tar)
     except tarfile.TarError as error:
         raise CopyFailedError("INVALID_ARGUMENT", f"not a valid tar archive: {error}") from error
 
 
 def main() -> None:
     """Performs the copy described by the command-line argument."""
-    wish = json.loads(sys.argv[1])
+    request = json.loads(sys.argv[1])
     try:
-        if wish["work"] == "out":
-            copy_out(wish["root"], wish, sys.stdout.buffer)
+        if request["work"] == "out":
+            copy_out(request["root"], request, sys.stdout.buffer)
         else:
-            copy_in(wish["root"], wish, sys.stdin.buffer)
+            copy_in(request["root"], request, sys.stdin.buffer)
         sys.stdout.flush()
     except (CopyFailedError, KernelError, OSError) as error:
         code = error.code if isinstance(error, CopyFailedError) else "FAILED_PRECONDITION"

@@ -10,24 +10,24 @@ from contextlib import suppress
 from typing import Self
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.supervisor_connection import Conversation
+from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import RelayFailed
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
 from orch_runtime.protocol import STATUS_PAUSED, STATUS_RUNNING
 
 FRAME_BYTES = 128 * 1024
-END_WAIT_S = 5.0
-MAX_COMPLAINT_BYTES = 65536
+EXIT_TIMEOUT_S = 5.0
+MAX_STDERR_BYTES = 65536
 
 
-async def open_root(container_id: str, conversation: Conversation) -> int:
+async def open_root(container_id: str, supervisor: SupervisorConnection) -> int:
     """Opens the container's root directory, as seen from its mount namespace, and returns the descriptor.
 
     Raises:
         RelayFailed: the container is not running.
     """
-    pid = await _pid_of(container_id, conversation)
+    pid = await _container_pid(container_id, supervisor)
     try:
         root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
@@ -35,7 +35,7 @@ async def open_root(container_id: str, conversation: Conversation) -> int:
     same = False
     try:
         # Check again: the PID may have been reused before it was opened.
-        same = await _pid_of(container_id, conversation) == pid
+        same = await _container_pid(container_id, supervisor) == pid
     finally:
         if not same:
             os.close(root)
@@ -44,8 +44,8 @@ async def open_root(container_id: str, conversation: Conversation) -> int:
     return root
 
 
-async def _pid_of(container_id: str, conversation: Conversation) -> int:
-    state = await conversation.call(names.OP_STATE, {"id": container_id})
+async def _container_pid(container_id: str, supervisor: SupervisorConnection) -> int:
+    state = await supervisor.call(names.OP_STATE, {"id": container_id})
     if state["status"] not in (STATUS_RUNNING, STATUS_PAUSED):
         raise RelayFailed(
             "FAILED_PRECONDITION", f"the container is {state['status']}; files can only be copied while it is running"
@@ -58,12 +58,12 @@ class Copy:
 
     Args:
         root: a descriptor for the container's root directory. This object closes it.
-        wish: the request for `orch_agent.containers.copy_worker`.
+        request: the request for `orch_agent.containers.copy_worker`.
     """
 
-    def __init__(self, root: int, wish: dict[str, object]) -> None:
+    def __init__(self, root: int, request: dict[str, object]) -> None:
         self._root = root
-        self._wish = wish
+        self._request = request
         self._process: asyncio.subprocess.Process | None = None
 
     async def __aenter__(self) -> Self:
@@ -73,7 +73,7 @@ class Copy:
                 "-I",
                 "-m",
                 "orch_agent.containers.copy_worker",
-                json.dumps({**self._wish, "root": self._root}),
+                json.dumps({**self._request, "root": self._root}),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
@@ -89,10 +89,10 @@ class Copy:
         if process is not None and process.returncode is None:
             with suppress(ProcessLookupError):
                 process.kill()
-            async with asyncio.timeout(END_WAIT_S):
+            async with asyncio.timeout(EXIT_TIMEOUT_S):
                 await process.wait()
 
-    async def send_out(self, caller: ClientStream) -> None:
+    async def send_archive(self, client: ClientStream) -> None:
         """Streams the archive to the client.
 
         Raises:
@@ -101,10 +101,10 @@ class Copy:
         assert self._process is not None
         assert self._process.stdout is not None
         while data := await self._process.stdout.read(FRAME_BYTES):
-            await caller.say(calls.RelayOutput(data=data))
+            await client.send(calls.RelayOutput(data=data))
         await self._check()
 
-    async def take_in(self, caller: ClientStream) -> None:
+    async def receive_archive(self, client: ClientStream) -> None:
         """Streams the client's archive to the helper.
 
         Raises:
@@ -113,7 +113,7 @@ class Copy:
         assert self._process is not None
         assert self._process.stdin is not None
         try:
-            while (frame := await caller.next_input()) is not None:
+            while (frame := await client.next_input()) is not None:
                 kind = frame.WhichOneof("input")
                 if kind == "data":
                     self._process.stdin.write(frame.data)
@@ -130,13 +130,13 @@ class Copy:
     async def _check(self) -> None:
         assert self._process is not None
         assert self._process.stderr is not None
-        complaint = await self._process.stderr.read(MAX_COMPLAINT_BYTES)
+        stderr = await self._process.stderr.read(MAX_STDERR_BYTES)
         code = await self._process.wait()
         if code == 0:
             return
         try:
-            said = json.loads(complaint)
+            failure = json.loads(stderr)
         except ValueError as error:
-            text = complaint.decode(errors="replace")[-500:]
+            text = stderr.decode(errors="replace")[-500:]
             raise RelayFailed("INTERNAL", f"the copy process exited with status {code}: {text}") from error
-        raise RelayFailed(str(said["code"]), str(said["error"]))
+        raise RelayFailed(str(failure["code"]), str(failure["error"]))

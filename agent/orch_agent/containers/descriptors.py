@@ -11,8 +11,8 @@ import socket
 READ_BYTES = 65536
 
 
-async def read_some(descriptor: int, over: asyncio.Event) -> bytes:
-    """Waits for data and returns it. Returns b"" at end of file, or if ``over`` is set and no data is left.
+async def read_some(descriptor: int, closed: asyncio.Event) -> bytes:
+    """Waits for data and returns it. Returns b"" at end of file, or if ``closed`` is set and no data is left.
 
     A terminal reports EIO instead of end of file once its program has exited.
     """
@@ -21,7 +21,7 @@ async def read_some(descriptor: int, over: asyncio.Event) -> bytes:
         try:
             return os.read(descriptor, READ_BYTES)
         except BlockingIOError:
-            if over.is_set():
+            if closed.is_set():
                 return b""
         except OSError as error:
             if error.errno == errno.EIO:
@@ -30,13 +30,13 @@ async def read_some(descriptor: int, over: asyncio.Event) -> bytes:
         ready = asyncio.Event()
         loop.add_reader(descriptor, ready.set)
         try:
-            await _either(ready, over)
+            await _either(ready, closed)
         finally:
             loop.remove_reader(descriptor)
 
 
-async def write_all(descriptor: int, data: bytes, over: asyncio.Event) -> bool:
-    """Writes all data. Returns False if the reader is gone, or if ``over`` is set while the write is blocked."""
+async def write_all(descriptor: int, data: bytes, closed: asyncio.Event) -> bool:
+    """Writes all data. Returns False if the reader is gone, or if ``closed`` is set while the write is blocked."""
     loop = asyncio.get_running_loop()
     rest = memoryview(data)
     while rest:
@@ -44,7 +44,7 @@ async def write_all(descriptor: int, data: bytes, over: asyncio.Event) -> bool:
             rest = rest[os.write(descriptor, rest) :]
             continue
         except BlockingIOError:
-            if over.is_set():
+            if closed.is_set():
                 return False
         except OSError as error:
             if error.errno in (errno.EPIPE, errno.EIO):
@@ -53,7 +53,7 @@ async def write_all(descriptor: int, data: bytes, over: asyncio.Event) -> bool:
         ready = asyncio.Event()
         loop.add_writer(descriptor, ready.set)
         try:
-            await _either(ready, over)
+            await _either(ready, closed)
         finally:
             loop.remove_writer(descriptor)
     return True
@@ -81,5 +81,5 @@ async def _either(first: asyncio.Event, second: asyncio.Event) -> None:
     try:
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for one in waiting:
-            one.cancel()
+        for waiter in waiting:
+            waiter.cancel()

@@ -73,17 +73,19 @@ def user_names(container_pid: int) -> dict[int, str]:
 
 def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.ContainerProcess, int]:
     """Returns a process and the host PID of its parent. See /proc/pid/stat in proc(5)."""
-    folder = Path(f"/proc/{pid}")
-    text = (folder / "stat").read_text(encoding="utf-8", errors="replace")
+    directory = Path(f"/proc/{pid}")
+    text = (directory / "stat").read_text(encoding="utf-8", errors="replace")
     name = text[text.index("(") + 1 : text.rindex(")")]
     fields = text[text.rindex(")") + 2 :].split()
     ticks = os.sysconf("SC_CLK_TCK")
     status = dict(
-        line.split(":\t", 1) for line in (folder / "status").read_text(errors="replace").splitlines() if ":\t" in line
+        line.split(":\t", 1)
+        for line in (directory / "status").read_text(errors="replace").splitlines()
+        if ":\t" in line
     )
     host_uid = int(status["Uid"].split()[1])
     uid = IdShift.containing(host_uid).to_container(host_uid)
-    arguments = (folder / "cmdline").read_bytes()[:MAX_COMMAND_BYTES].rstrip(b"\0").replace(b"\0", b" ")
+    arguments = (directory / "cmdline").read_bytes()[:MAX_COMMAND_BYTES].rstrip(b"\0").replace(b"\0", b" ")
     terminal = int(fields[4])
     on_terminal = terminal >> 8 & 0xFFF in _PSEUDO_TERMINAL_MAJORS
     process = calls.ContainerProcess(

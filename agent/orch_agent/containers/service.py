@@ -11,7 +11,7 @@ from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
 from orch_agent.containers.copying import Copy, open_root
 from orch_agent.containers.processes import read_processes
-from orch_agent.containers.supervisor_connection import Conversation
+from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.task.controller import TaskController
 from orch_proto import node_pb2 as calls
@@ -37,7 +37,7 @@ class ContainerCalls:
     ) -> None:
         self._runtime_socket = runtime_socket
         self._controllers = controllers
-        self._under_way = 0
+        self._active_calls = 0
 
     async def serve(self, call: calls.RelayCall, stream: Stream) -> None:
         """Serves a call until it completes.
@@ -50,53 +50,53 @@ class ContainerCalls:
         assert kind is not None
         task_id = getattr(call, kind).task_id
         controller = self._controllers.get(task_id)
-        if controller is None or controller.is_over:
+        if controller is None or controller.is_finished:
             raise RelayFailed(
                 "NOT_FOUND", f"task {task_id} is no longer running on this node; check it with orch ps -a"
             )
-        if self._under_way >= MAX_CALLS:
+        if self._active_calls >= MAX_CALLS:
             raise RelayFailed(
                 "RESOURCE_EXHAUSTED",
                 f"this node already has {MAX_CALLS} open container calls; close some and try again",
             )
-        self._under_way += 1
+        self._active_calls += 1
         try:
             await self._serve(kind, call, controller, ClientStream(stream))
         except LinkRefused as error:
             raise RelayFailed("FAILED_PRECONDITION", str(error)) from error
         finally:
-            self._under_way -= 1
+            self._active_calls -= 1
 
-    async def _serve(self, kind: str, call: calls.RelayCall, controller: TaskController, caller: ClientStream) -> None:
+    async def _serve(self, kind: str, call: calls.RelayCall, controller: TaskController, client: ClientStream) -> None:
         task_id = controller.task.id
         if kind == "attach":
-            await Attachment(call.attach, caller, controller, self._runtime_socket).run()
+            await Attachment(call.attach, client, controller, self._runtime_socket).run()
             return
-        async with Conversation(self._runtime_socket) as conversation:
+        async with SupervisorConnection(self._runtime_socket) as supervisor:
             match kind:
                 case "exec":
-                    await Command(call.exec, caller, conversation).run()
+                    await Command(call.exec, client, supervisor).run()
                 case "copy_out":
-                    wish = {"work": "out", "path": call.copy_out.path, "follow_link": call.copy_out.follow_link}
-                    async with Copy(await open_root(task_id, conversation), wish) as copy:
-                        await copy.send_out(caller)
-                    await caller.say(calls.RelayOutput(result=calls.RelayResult()))
+                    request = {"work": "out", "path": call.copy_out.path, "follow_link": call.copy_out.follow_link}
+                    async with Copy(await open_root(task_id, supervisor), request) as copy:
+                        await copy.send_archive(client)
+                    await client.send(calls.RelayOutput(result=calls.RelayResult()))
                 case "copy_in":
-                    await self._copy_in(call.copy_in, caller, conversation)
+                    await self._copy_in(call.copy_in, client, supervisor)
                 case "processes":
-                    answer = await conversation.call(names.OP_PROCESSES, {"id": task_id})
+                    response = await supervisor.call(names.OP_PROCESSES, {"id": task_id})
                     pid = controller.status.container.pid
-                    found = await asyncio.to_thread(read_processes, answer["pids"], pid)
-                    await caller.say(calls.RelayOutput(result=calls.RelayResult(processes=found)))
+                    found = await asyncio.to_thread(read_processes, response["pids"], pid)
+                    await client.send(calls.RelayOutput(result=calls.RelayResult(processes=found)))
                 case _:
                     operation = names.OP_PAUSE if call.pause.paused else names.OP_RESUME
-                    await conversation.call(operation, {"id": task_id})
-                    controller.tracker.note_pause(paused=call.pause.paused)
-                    await caller.say(calls.RelayOutput(result=calls.RelayResult()))
+                    await supervisor.call(operation, {"id": task_id})
+                    controller.tracker.record_pause(paused=call.pause.paused)
+                    await client.send(calls.RelayOutput(result=calls.RelayResult()))
 
     @staticmethod
-    async def _copy_in(call: calls.CopyInCall, caller: ClientStream, conversation: Conversation) -> None:
-        wish: dict[str, object] = {
+    async def _copy_in(call: calls.CopyInCall, client: ClientStream, supervisor: SupervisorConnection) -> None:
+        request: dict[str, object] = {
             "work": "in",
             "path": call.path,
             "source_name": call.source_name,
@@ -104,7 +104,7 @@ class ContainerCalls:
             "source_is_directory": call.source_is_directory,
             "keep_owners": call.keep_owners,
         }
-        async with Copy(await open_root(call.task_id, conversation), wish) as copy:
-            await caller.say(calls.RelayOutput(ready=True))
-            await copy.take_in(caller)
-        await caller.say(calls.RelayOutput(result=calls.RelayResult()))
+        async with Copy(await open_root(call.task_id, supervisor), request) as copy:
+            await client.send(calls.RelayOutput(ready=True))
+            await copy.receive_archive(client)
+        await client.send(calls.RelayOutput(result=calls.RelayResult()))

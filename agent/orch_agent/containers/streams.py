@@ -14,12 +14,12 @@ from orch_agent.containers.descriptors import read_some, write_all
 from orch_proto import node_pb2 as calls
 
 
-class CallerStreams(ABC):
+class StreamForwarder(ABC):
     """Forwards output to a client and handles the client's input frames."""
 
-    def __init__(self, caller: ClientStream) -> None:
-        self._caller = caller
-        self._over = asyncio.Event()
+    def __init__(self, client: ClientStream) -> None:
+        self._client = client
+        self._closed = asyncio.Event()
         self._pumps: list[asyncio.Task[None]] = []
         #: The descriptor that receives the client's input, or -1. This may be the terminal.
         self.stdin = -1
@@ -40,16 +40,16 @@ class CallerStreams(ABC):
         self._pumps = [loop.create_task(self._pump(fd, stream)) for fd, stream in self.outputs]
 
     async def _pump(self, descriptor: int, stream: str) -> None:
-        while data := await read_some(descriptor, self._over):
+        while data := await read_some(descriptor, self._closed):
             output = calls.ExecOutput(stdout=data) if stream == "stdout" else calls.ExecOutput(stderr=data)
-            await self._caller.say(calls.RelayOutput(exec_output=output))
+            await self._client.send(calls.RelayOutput(exec_output=output))
 
     async def listen(self) -> None:
         """Handles input frames until the client detaches or disconnects."""
-        while (frame := await self._caller.next_input()) is not None:
+        while (frame := await self._client.next_input()) is not None:
             match frame.WhichOneof("input"):
                 case "data":
-                    if self.stdin >= 0 and not await write_all(self.stdin, frame.data, self._over):
+                    if self.stdin >= 0 and not await write_all(self.stdin, frame.data, self._closed):
                         self.close_stdin()
                 case "end_of_data":
                     self.end_input()
@@ -80,7 +80,7 @@ class CallerStreams(ABC):
 
     def close(self) -> None:
         """Closes all descriptors. Closing the last descriptor of a terminal sends SIGHUP to its processes."""
-        self._over.set()
+        self._closed.set()
         for pump in self._pumps:
             pump.cancel()
         self.close_stdin()

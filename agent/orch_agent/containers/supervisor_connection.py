@@ -20,7 +20,7 @@ from orch_runtime.names import EVENT_EXEC_STARTED, MAX_MESSAGE_BYTES
 CALL_WAIT_S = 10.0
 
 
-class Conversation:
+class SupervisorConnection:
     """A connection to the supervisor, used as an asynchronous context manager.
 
     Args:
@@ -31,7 +31,7 @@ class Conversation:
         self._path = path
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self._sequence = 0
-        self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self.started = asyncio.Event()
         self._reader: asyncio.Task[None] | None = None
 
@@ -49,8 +49,8 @@ class Conversation:
             self._reader.cancel()
             await asyncio.wait({self._reader})
         self._socket.close()
-        for answer in self._answers.values():
-            answer.cancel()
+        for response in self._pending.values():
+            response.cancel()
 
     def send(
         self, operation: str, fields: Mapping[str, object], descriptors: Sequence[int] = ()
@@ -63,7 +63,7 @@ class Conversation:
             LinkLost: the supervisor is unreachable.
         """
         self._sequence += 1
-        answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
         data = json.dumps({"seq": self._sequence, "op": operation, **fields}, separators=(",", ":")).encode()
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
         try:
@@ -71,8 +71,8 @@ class Conversation:
             self._socket.sendmsg([data], rights)
         except OSError as error:
             raise LinkLost(f"lost the connection to the runtime: {error.strerror}; try again") from error
-        self._answers[self._sequence] = answer
-        return self._sequence, answer
+        self._pending[self._sequence] = response
+        return self._sequence, response
 
     async def call(self, operation: str, fields: Mapping[str, object]) -> dict[str, Any]:
         """Sends a request and returns the response.
@@ -81,10 +81,10 @@ class Conversation:
             LinkLost: no response arrived.
             LinkRefused: the supervisor returned an error.
         """
-        _, answer = self.send(operation, fields)
+        _, response = self.send(operation, fields)
         try:
             async with asyncio.timeout(CALL_WAIT_S):
-                return await answer
+                return await response
         except TimeoutError as error:
             raise LinkLost(f"the runtime did not respond to {operation!r} within {CALL_WAIT_S:g} s") from error
 
@@ -97,21 +97,23 @@ class Conversation:
                 packet = b""
             if not packet:
                 lost = LinkLost("the runtime was restarted, which stopped the command; run it again")
-                for answer in self._answers.values():
-                    if not answer.done():
-                        answer.set_exception(lost)
+                for response in self._pending.values():
+                    if not response.done():
+                        response.set_exception(lost)
                 return
-            self._take(json.loads(packet))
+            self._dispatch(json.loads(packet))
 
-    def _take(self, message: dict[str, Any]) -> None:
+    def _dispatch(self, message: dict[str, Any]) -> None:
         if message.get("event") == EVENT_EXEC_STARTED:
             self.started.set()
             return
-        answer = self._answers.get(message.get("seq", 0))
-        if answer is None or answer.done():
+        response = self._pending.get(message.get("seq", 0))
+        if response is None or response.done():
             return
         if "error" in message:
             error = message["error"]
-            answer.set_exception(LinkRefused(str(error.get("kind", "error")), str(error.get("message", "no message"))))
+            response.set_exception(
+                LinkRefused(str(error.get("kind", "error")), str(error.get("message", "no message")))
+            )
         else:
-            answer.set_result(message.get("ok") or {})
+            response.set_result(message.get("ok") or {})

@@ -47,15 +47,15 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
         InvalidArgument: an address is not usable.
     """
     listen = parse_address(request.listen_address or listen_default, "the listen address")
-    wanted = request.advertise_address or advertise_default
-    if wanted:
-        advertise = parse_address(wanted, "the advertise address")
-        if ":" not in wanted.rpartition("]")[2]:
+    requested = request.advertise_address or advertise_default
+    if requested:
+        advertise = parse_address(requested, "the advertise address")
+        if ":" not in requested.rpartition("]")[2]:
             advertise = replace(advertise, port=listen.port)
     elif not listen.is_unspecified:
         advertise = listen
     else:
-        advertise = Address(own_address(), listen.port)
+        advertise = Address(default_route_address(), listen.port)
     if advertise.is_unspecified:
         raise InvalidArgument(
             f"cannot use the advertise address {advertise}",
@@ -65,11 +65,11 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
     return NodeAddresses(advertise, listen, request.data_path_address or advertise.host)
 
 
-def own_address() -> str:
+def default_route_address() -> str:
     """Returns the source address of the host's default route, or the loopback address if there is none."""
     # Documentation addresses (RFC 5737, RFC 3849). Connecting a datagram socket sends nothing.
-    for family, anywhere in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
+    for family, destination in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((anywhere, 9))
+            probe.connect((destination, 9))
             return str(probe.getsockname()[0])
     return "127.0.0.1"

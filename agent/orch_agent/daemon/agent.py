@@ -15,7 +15,7 @@ from typing import Protocol
 
 import grpc
 
-from orch_agent.assignments import Holdings
+from orch_agent.assignments import AssignedObjects
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.examination import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
@@ -31,8 +31,8 @@ from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
 from orch_agent.network.data_path import DataPath
-from orch_agent.network.desired_state import Here
-from orch_agent.network.peer_health import PeerWatch
+from orch_agent.network.desired_state import LocalNode
+from orch_agent.network.peer_health import PeerMonitor
 from orch_agent.network.sync import NetworkSync
 from orch_agent.observability.metrics import NodeCollector, serve_metrics
 from orch_agent.observability.stats import StatsReader
@@ -41,11 +41,11 @@ from orch_agent.rootless.ports import PortForwarder
 from orch_agent.runtime import Runtime
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.client import SessionClient
-from orch_agent.session.managers import ManagerLine
+from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext
-from orch_agent.task.preparation import Preparation
+from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
@@ -95,7 +95,7 @@ class NodeEvents(Protocol):
     """Provides the node's identity and receives the leader's updates about the node itself."""
 
     @property
-    def certificate_ends_unix_ms(self) -> int:
+    def certificate_expiry_unix_ms(self) -> int:
         """The expiry time of the node's certificate."""
 
     @property
@@ -115,7 +115,7 @@ class Agent:
     Args:
         membership: the node's cluster membership.
         hostname: the node's name.
-        places: the node's directories and sockets.
+        paths: the node's directories and sockets.
         metrics_address: the ``host:port`` for /metrics. Empty disables the endpoint.
         dial: returns a channel to the manager at an address.
         node: receives updates about the node itself.
@@ -125,7 +125,7 @@ class Agent:
         self,
         membership: NodeMembership,
         hostname: str,
-        places: NodePaths,
+        paths: NodePaths,
         metrics_address: str,
         *,
         dial: Callable[[str], grpc.aio.Channel],
@@ -133,75 +133,77 @@ class Agent:
     ) -> None:
         self._membership = membership
         self._events = node
-        self._places = places
+        self._paths = paths
         self._metrics_address = metrics_address
         description = describe_node(hostname, membership.data_path_address)
         self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
-        self._images = ImageStore(places.state_dir / "images", sweep=False)  # `ImageCollection` sweeps it.
-        uploads = places.state_dir / "uploads"
+        self._images = ImageStore(paths.state_dir / "images", sweep=False)  # `ImageCollection` sweeps it.
+        uploads = paths.state_dir / "uploads"
         files.remove_tree(uploads)  # Left over from interrupted uploads.
-        self._snapshots = Snapshots(places.state_dir / "snapshots")
-        self._volumes = VolumeStore(places.state_dir / "volumes")
-        self._mount_points = MountPoints(places.run_dir / "mounts")
-        self._records = TaskRecords(places.run_dir / "tasks")
+        self._snapshots = Snapshots(paths.state_dir / "snapshots")
+        self._volumes = VolumeStore(paths.state_dir / "volumes")
+        self._mount_points = MountPoints(paths.run_dir / "mounts")
+        self._records = TaskRecords(paths.run_dir / "tasks")
         self._reporter = StatusReporter()
         self._runtime_link = PacketLink(
             "runtime",
-            places.runtime_root / "runtime.sock",
+            paths.runtime_root / "runtime.sock",
             max_request_bytes=runtime_names.MAX_MESSAGE_BYTES,
         )
         self._network_link = PacketLink(
             "network",
-            places.network_root / "network.sock",
+            paths.network_root / "network.sock",
             max_request_bytes=network_limits.MAX_MESSAGE_BYTES,
         )
         self._runtime = Runtime(self._runtime_link)
-        self._health = NodeHealth(self._runtime_link, self._network_link, places.state_dir, places.run_dir)
+        self._health = NodeHealth(self._runtime_link, self._network_link, paths.state_dir, paths.run_dir)
         # A rootless node is behind NAT, which cannot carry overlay traffic.
-        is_rootless = places.slirp_socket is not None
+        is_rootless = paths.slirp_socket is not None
         data_path = "" if is_rootless else membership.data_path_address
-        here = Here(membership.node_id) if is_rootless else Here.on_this_host(membership.node_id, data_path)
-        self._network = NetworkSync(self._network_link, here, self._needing_network, forwarded=is_rootless)
-        find_key = self._data_path_key if here.data_path_address and can_encrypt() else None
-        self._data_path = DataPath(here, self._network.peers, self._data_path_changed, find_key)
+        local_node = (
+            LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
+        )
+        self._network = NetworkSync(self._network_link, local_node, self._network_users, forwarded=is_rootless)
+        fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
+        self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)
         self._doctor = NetworkDoctor(
             self._network_link,
-            lambda: self._data_path.here,
-            self._held,
+            lambda: self._data_path.local_node,
+            self._assigned_objects,
             self._attached_tasks,
-            places.network_root / "netns",
+            paths.network_root / "netns",
         )
         self._stats = StatsReader(self._runtime)
         workers = self._image_workers = ImageWorkers()
         pulls = ImagePulls(workers, self._images.root)
         peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
-        self._preparation = Preparation(
+        self._preparer = TaskPreparer(
             node=self._node,
-            held=self._held,
+            assigned=self._assigned_objects,
             images=self._images,
             snapshots=self._snapshots,
             volumes=self._volumes,
             mount_points=self._mount_points,
             network=self._network_link,
             records=self._records,
-            log_folder=places.state_dir / "logs",
+            log_dir=paths.state_dir / "logs",
             host_gateway=membership.host,
             pull=pulls.pull,
             fetch=peers.fetch,
-            policies=places.policies,
-            own_folders=(str(places.state_dir), str(places.run_dir)),
+            policies=paths.policies,
+            daemon_dirs=(str(paths.state_dir), str(paths.run_dir)),
         )
         self._group = asyncio.TaskGroup()
         self._worker: Worker = Worker(
-            around=TaskContext(
+            context=TaskContext(
                 node_id=membership.node_id,
                 runtime=self._runtime,
-                preparation=self._preparation,
+                preparer=self._preparer,
                 records=self._records,
-                completions=Completions(places.state_dir / "completions"),
+                completions=Completions(paths.state_dir / "completions"),
                 report=self._reporter.report,
             ),
-            preparation=self._preparation,
+            preparer=self._preparer,
             records=self._records,
             reporter=self._reporter,
             network=self._network,
@@ -210,17 +212,17 @@ class Agent:
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network.connected
-        logins_socket = places.runtime_root / LOGINS_SOCKET
+        logins_socket = paths.runtime_root / LOGINS_SOCKET
         self._build_logins = BuildLogins(membership.node_id, logins_socket, lambda: self._session.channel)
         self._builds = BuildServer(
             workers,
             images=self._images.root,
-            runtime_socket=places.runtime_root / "runtime.sock",
-            network_socket=places.network_root / "network.sock",
+            runtime_socket=paths.runtime_root / "runtime.sock",
+            network_socket=paths.network_root / "network.sock",
             host_gateway=membership.host,
-            socket=places.manager_socket.with_name(SOCKET_NAME),
+            socket=paths.manager_socket.with_name(SOCKET_NAME),
             logins_socket=logins_socket,
-            policy=lambda: Policy.of(places.policies, self._records.policy.cluster, self._records.policy.node),
+            policy=lambda: Policy.of(paths.policies, self._records.policy.cluster, self._records.policy.node),
             overlay_port=lambda: self._records.policy.data_path_port,
         )
         self._collection = ImageCollection(
@@ -228,16 +230,16 @@ class Agent:
             self._images,
             self._images_in_use,
             lambda: self._session.channel,
-            marks=places.image_marks,
-            secrets_folder=places.runtime_root,
+            marks=paths.image_marks,
+            secrets_folder=paths.runtime_root,
         )
         self._relay = RelayServer(
             node=self._node,
             images=self._images,
-            preparation=self._preparation,
+            preparer=self._preparer,
             controllers=self._worker.controllers,
             scratch=uploads,
-            runtime_socket=places.runtime_root / "runtime.sock",
+            runtime_socket=paths.runtime_root / "runtime.sock",
             workers=workers,
             builds=self._builds,
             peers=peers,
@@ -254,9 +256,9 @@ class Agent:
             images_in_use=self._images_in_use,
             volume_users=self._volume_users,
             snapshots=self._snapshots,
-            tasks=self._tasks_alive,
+            tasks=self._live_tasks,
         )
-        self._managers = ManagerLine(membership.managers)
+        self._managers = ManagerQueue(membership.managers)
         self._session: SessionClient = SessionClient(
             node_id=membership.node_id,
             managers=self._managers,
@@ -264,9 +266,9 @@ class Agent:
             describe=lambda: describe_node(
                 hostname,
                 data_path,
-                places.policies,
-                self._data_path.here.key,
-                places.generic_resources,
+                paths.policies,
+                self._data_path.local_node.key,
+                paths.generic_resources,
                 problems=self._health.problems,
             ),
             reporter=self._reporter,
@@ -281,12 +283,12 @@ class Agent:
     @property
     def session_connected(self) -> bool:
         """Whether the node has a session with the leader."""
-        return self._session.facts.connected
+        return self._session.status.connected
 
     @property
     def last_error(self) -> str:
         """The reason why there is no session. Empty while connected."""
-        return "" if self.session_connected else self._session.facts.last_error
+        return "" if self.session_connected else self._session.status.last_error
 
     async def run(self) -> None:
         """Runs until cancelled. Containers keep running afterwards."""
@@ -297,33 +299,33 @@ class Agent:
                     stop_metrics = serve_metrics(self._collector(), self._metrics_address)
                 group.create_task(self._runtime_link.run())
                 group.create_task(self._network_link.run())
-                group.create_task(self._health.run(self._session.describe_again))
+                group.create_task(self._health.run(self._session.resend_description))
                 group.create_task(self._network.run())
                 group.create_task(self._network.follow_interfaces())
                 group.create_task(self._network.reconcile())
-                group.create_task(watch_routes(self._session.describe_again))
+                group.create_task(watch_routes(self._session.resend_description))
                 group.create_task(self._data_path.watch())
-                group.create_task(PeerWatch(self._network.peers, self._network.avoid).watch())
-                if self._places.slirp_socket is not None:
+                group.create_task(PeerMonitor(self._network.peers, self._network.set_unresponsive_peers).watch())
+                if self._paths.slirp_socket is not None:
                     forwarder = PortForwarder(
-                        self._places.slirp_socket, self._network.published, self._worker.note_unpublished
+                        self._paths.slirp_socket, self._network.published, self._worker.record_port_problem
                     )
                     group.create_task(forwarder.run())
-                group.create_task(self._attend())
+                group.create_task(self._run_session())
                 group.create_task(self._builds.run())
                 group.create_task(self._build_logins.run())
                 group.create_task(self._collection.run())
                 group.create_task(self._worker.sweep())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
-                group.create_task(self._worker.stand_in())
+                group.create_task(self._worker.restart_while_offline())
         finally:
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
             await self._image_workers.close()  # Otherwise systemd reports a leftover process.
 
-    def turn_to_managers_now(self) -> None:
+    def reconnect_now(self) -> None:
         """Skips the session's current backoff because a manager has become available."""
-        self._session.try_now()
+        self._session.reconnect_now()
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
         """Takes the node out of service; see `NodeShutdown.run`."""
@@ -352,7 +354,7 @@ class Agent:
         if addresses and self._events.is_manager:
             # Right after an address change, the cluster still lists this node's manager under the old address.
             addresses.append(self._membership.advertise_address)
-        if self._managers.learned(addresses):
+        if self._managers.update(addresses):
             self._events.managers_changed(self._managers.addresses)
 
     def node_changed(self, node: objects.Node) -> None:
@@ -360,38 +362,38 @@ class Agent:
         log.debug("node.changed", availability=node.spec.availability)
         self._events.node_changed(node)
 
-    async def _attend(self) -> None:
+    async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
-        await self._data_path.learn_key()
+        await self._data_path.refresh_key()
         await self._session.run()
 
-    def _data_path_changed(self, here: Here) -> None:
-        self._network.move(here)
-        self._session.describe_again()
+    def _data_path_changed(self, local_node: LocalNode) -> None:
+        self._network.set_local_node(local_node)
+        self._session.resend_description()
 
     async def _data_path_key(self) -> bytes:
         """Returns the node's public key, or the last known key if the network process does not respond."""
         with suppress(LinkLost, LinkRefused):
-            answer = await self._network_link.call(protocol.OP_KEY, timeout_s=5.0)
-            return bytes.fromhex(answer["key"])
-        return self._data_path.here.key
+            response = await self._network_link.call(protocol.OP_KEY, timeout_s=5.0)
+            return bytes.fromhex(response["key"])
+        return self._data_path.local_node.key
 
     def _attached_tasks(self) -> list[str]:
-        return [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_over]
+        return [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_finished]
 
-    def _needing_network(self) -> list[str]:
+    def _network_users(self) -> list[str]:
         return [*self._attached_tasks(), *self._doctor.task_ids]
 
-    def _held(self) -> Holdings:
-        return self._worker.held
+    def _assigned_objects(self) -> AssignedObjects:
+        return self._worker.assigned
 
     def _collector(self) -> NodeCollector:
         return NodeCollector(
             loop=asyncio.get_running_loop(),
             controllers=self._worker.controllers,
             stats=self._stats,
-            facts=self._session.facts,
-            certificate_ends_unix_ms=lambda: self._events.certificate_ends_unix_ms,
+            status=self._session.status,
+            certificate_expiry_unix_ms=lambda: self._events.certificate_expiry_unix_ms,
             network=self._network_link,
             image_bytes_freed=lambda: self._collection.freed_bytes,
         )
@@ -400,13 +402,17 @@ class Agent:
         return self._mount_points.image_ids() | {
             controller.image_id
             for controller in list(self._worker.controllers.values())
-            if controller.image_id and not controller.is_put_away
+            if controller.image_id and not controller.is_cleaned_up
         }
 
-    def _tasks_alive(self) -> set[str]:
-        return {task_id for task_id, controller in list(self._worker.controllers.items()) if not controller.is_put_away}
+    def _live_tasks(self) -> set[str]:
+        return {
+            task_id for task_id, controller in list(self._worker.controllers.items()) if not controller.is_cleaned_up
+        }
 
     def _volume_users(self, volume: str) -> list[str]:
         # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
-        tasks = [controller.task for controller in list(self._worker.controllers.values()) if not controller.is_over]
+        tasks = [
+            controller.task for controller in list(self._worker.controllers.values()) if not controller.is_finished
+        ]
         return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))

@@ -34,12 +34,12 @@ def _check_pools(network: specs.NetworkDefaults) -> None:
             raise InvalidArgument(
                 what, f"'{text}' is not a valid pool: {error}", "use CIDR notation, such as 10.0.0.0/8 or fd00:5::/48"
             ) from error
-        wanted = length if pool.version == 4 else defaults.SUBNET_PREFIX_LENGTH_IPV6
-        if pool.prefixlen > wanted:
-            raise InvalidArgument(what, f"{pool} is too small for a /{wanted} subnet", "use a larger pool")
+        prefix_length = length if pool.version == 4 else defaults.SUBNET_PREFIX_LENGTH_IPV6
+        if pool.prefixlen > prefix_length:
+            raise InvalidArgument(what, f"{pool} is too small for a /{prefix_length} subnet", "use a larger pool")
 
 
-def founding_objects(
+def initial_objects(
     membership: NodeMembership, hostname: str, request: daemon.InitClusterRequest, trust: FirstNodeTrust
 ) -> objects.StoreChanges:
     """Returns a cluster's first transaction: the Cluster object with defaults applied, and the first Node.
@@ -117,7 +117,7 @@ class FirstNodeTrust:
         return f"FirstNodeTrust({self.identity!r})"
 
 
-def found_trust(membership: NodeMembership, lifetime_ms: int = 0) -> FirstNodeTrust:
+def create_trust(membership: NodeMembership, lifetime_ms: int = 0) -> FirstNodeTrust:
     """Creates a root CA and issues the first node's certificate. Blocks for a few milliseconds.
 
     Args:

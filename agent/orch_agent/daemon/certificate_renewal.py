@@ -40,7 +40,7 @@ def _now_unix_ms() -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class JoinResult:
     """The result of joining a cluster."""
 
     #: The node's new identity. The caller must save it.
@@ -56,7 +56,7 @@ async def join(
     hostname: str,
     availability: NodeAvailability.ValueType = NodeAvailability.NODE_AVAILABILITY_UNSPECIFIED,
     previous: Identity | None = None,
-) -> Joined:
+) -> JoinResult:
     """Verifies a manager against the token's digest, then exchanges the token's secret for a certificate.
 
     Args:
@@ -87,33 +87,33 @@ async def join(
         try:
             async with joining_channel(manager, root) as channel:
                 with rpc_errors(f"join through {manager}"):
-                    answer = await CAStub(channel).IssueNodeCertificate(request, timeout=_CALL_TIMEOUT_S)
+                    response = await CAStub(channel).IssueNodeCertificate(request, timeout=_CALL_TIMEOUT_S)
         except Unavailable as error:
             if attempt == _JOIN_ATTEMPTS:
                 raise
-            log.warning("join.again", manager=manager, why=error)
+            log.warning("join.retrying", manager=manager, why=error)
             await asyncio.sleep(_RETRY_FIRST_S)
             continue
-        identity = _identity_of(answer, key)
-        return Joined(identity, tuple(dict.fromkeys((str(manager), *answer.manager_addresses))))
+        identity = _parse_identity(response, key)
+        return JoinResult(identity, tuple(dict.fromkeys((str(manager), *response.manager_addresses))))
     raise AssertionError("the last attempt returns or raises")
 
 
-def _identity_of(answer: ca.IssueNodeCertificateResponse, key: bytes) -> Identity:
+def _parse_identity(response: ca.IssueNodeCertificateResponse, key: bytes) -> Identity:
     """Validates a manager's response and returns the identity in it.
 
     Raises:
         Internal: the certificate, key and roots do not match.
     """
     try:
-        identity = Identity(answer.certificate_pem, key, answer.roots_pem)
+        identity = Identity(response.certificate_pem, key, response.roots_pem)
     except OrchError as error:
         raise Internal("cannot use the certificate that the manager issued", error.why) from error
     if not certificates.is_issued_by(identity.certificate_pem, [identity.roots_pem]):
         raise Internal(
             "cannot use the certificate that the manager issued", "it is not signed by any of the root CAs sent with it"
         )
-    if identity.name != answer.node_id or not identity.role.is_node:
+    if identity.name != response.node_id or not identity.role.is_node:
         raise Internal("cannot use the certificate that the manager issued", "it does not belong to this node")
     return identity
 
@@ -128,11 +128,11 @@ async def renew(manager: Address | str, identity: Identity) -> Identity:
     key = certificates.new_key()
     async with manager_channel(manager, identity) as channel:
         with rpc_errors(f"renew the certificate at {manager}"):
-            answer = await CAStub(channel).IssueNodeCertificate(
+            response = await CAStub(channel).IssueNodeCertificate(
                 ca.IssueNodeCertificateRequest(csr_pem=certificates.new_request(key, identity.name)),
                 timeout=_CALL_TIMEOUT_S,
             )
-    renewed = _identity_of(answer, key)
+    renewed = _parse_identity(response, key)
     if (renewed.name, renewed.cluster_id) != (identity.name, identity.cluster_id):
         raise Internal("cannot use the certificate that the manager issued", "it belongs to another node or cluster")
     return renewed
@@ -146,9 +146,9 @@ def renewal_time_unix_ms(identity: Identity, point: float) -> int:
         point: the position in the renewal window, from 0 (earliest) to 1 (latest).
     """
     facts = identity.facts
-    begins = facts.not_before_unix_ms + defaults.CERTIFICATE_BACKDATE_MS
-    part = defaults.RENEWAL_EARLIEST + (defaults.RENEWAL_LATEST - defaults.RENEWAL_EARLIEST) * point
-    return begins + int((facts.not_after_unix_ms - begins) * part)
+    issued_at = facts.not_before_unix_ms + defaults.CERTIFICATE_BACKDATE_MS
+    fraction = defaults.RENEWAL_EARLIEST + (defaults.RENEWAL_LATEST - defaults.RENEWAL_EARLIEST) * point
+    return issued_at + int((facts.not_after_unix_ms - issued_at) * fraction)
 
 
 class CertificateRenewer:
@@ -158,7 +158,7 @@ class CertificateRenewer:
         store: holds the identity, which must already exist.
         managers: returns the `host:port` of each known manager.
         clock_unix_ms: returns the current time.
-        chance: the source of jitter.
+        random_source: the source of jitter.
     """
 
     def __init__(
@@ -167,13 +167,13 @@ class CertificateRenewer:
         managers: Callable[[], Iterable[str]],
         *,
         clock_unix_ms: Callable[[], int] = _now_unix_ms,
-        chance: random.Random | None = None,
+        random_source: random.Random | None = None,
     ) -> None:
         self._store = store
         self._managers = managers
         self._clock_unix_ms = clock_unix_ms
-        self._chance = chance or random.Random()  # noqa: S311 -- jitter, no secret
-        self._asked = asyncio.Event()
+        self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
+        self._renewal_requested = asyncio.Event()
         #: Provides the current identity to servers and channels.
         self.source = IdentitySource(store, lambda error: log.error("identity.unreadable", why=error))
         #: A description of the last renewal failure. Cleared when a renewal succeeds.
@@ -181,7 +181,7 @@ class CertificateRenewer:
 
     def renew_now(self) -> None:
         """Triggers a renewal as soon as possible."""
-        self._asked.set()
+        self._renewal_requested.set()
 
     async def run(self, on_renewed: Callable[[Identity], Awaitable[None]]) -> None:
         """Renews the certificate whenever it is due, until cancelled.
@@ -190,20 +190,20 @@ class CertificateRenewer:
             on_renewed: called with each new identity after it is saved. The role may have changed.
         """
         while True:
-            await self._until_due()
-            self._asked.clear()
+            await self._wait_until_due()
+            self._renewal_requested.clear()
             renewed = await self._renew_until_done()
             await on_renewed(renewed)
 
-    async def _until_due(self) -> None:
-        due_unix_ms = renewal_time_unix_ms(self.source.current(), self._chance.random())
-        while not self._asked.is_set() and (left_ms := due_unix_ms - self._clock_unix_ms()) > 0:
-            await self._wait(min(left_ms / 1000, _LONGEST_WAIT_S))
+    async def _wait_until_due(self) -> None:
+        due_unix_ms = renewal_time_unix_ms(self.source.current(), self._random.random())
+        while not self._renewal_requested.is_set() and (remaining_ms := due_unix_ms - self._clock_unix_ms()) > 0:
+            await self._wait(min(remaining_ms / 1000, _LONGEST_WAIT_S))
 
-    async def _wait(self, longest_s: float) -> None:
+    async def _wait(self, timeout_s: float) -> None:
         try:
-            async with asyncio.timeout(longest_s):
-                await self._asked.wait()
+            async with asyncio.timeout(timeout_s):
+                await self._renewal_requested.wait()
         except TimeoutError:
             return
 
@@ -223,9 +223,9 @@ class CertificateRenewer:
                     not_after_unix_ms=renewed.facts.not_after_unix_ms,
                 )
                 return self.source.current()
-            self._asked.clear()
-            await self._wait(delay_s * self._chance.uniform(0.5, 1.0))
-            delay_s = _RETRY_FIRST_S if self._asked.is_set() else min(delay_s * 2, _RETRY_LAST_S)
+            self._renewal_requested.clear()
+            await self._wait(delay_s * self._random.uniform(0.5, 1.0))
+            delay_s = _RETRY_FIRST_S if self._renewal_requested.is_set() else min(delay_s * 2, _RETRY_LAST_S)
 
     async def _renew_once(self, identity: Identity) -> Identity | None:
         for address in dict.fromkeys(self._managers()):
@@ -234,13 +234,13 @@ class CertificateRenewer:
                 return await renew(address, identity)
             except Unauthenticated as error:
                 # The certificate has expired or the node was removed, so every other manager would refuse too.
-                self._trouble(error)
+                self._record_failure(error)
                 return None
             except OrchError as error:
-                self._trouble(error)
+                self._record_failure(error)
         return None
 
-    def _trouble(self, error: OrchError) -> None:
+    def _record_failure(self, error: OrchError) -> None:
         """Records a failure. Logs it only when the reason changes, because failures may continue for days."""
         if str(error) != self.problem:
             log.error("certificate.not_renewed", why=error)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from orch_agent.daemon.agent import Agent, NodePaths
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
-from orch_agent.daemon.manager_process import ManagerChild, ManagerSettings, ManagerStartup
+from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import network_command, proxy_command
@@ -67,7 +67,7 @@ class ClusterNode:
     Args:
         membership: the node's cluster membership.
         identities: stores the node's certificate.
-        places: the node's directories and sockets.
+        paths: the node's directories and sockets.
         options: the daemon's options.
         state: stores the membership.
         group: owns the background tasks.
@@ -78,23 +78,23 @@ class ClusterNode:
         membership: NodeMembership,
         *,
         identities: IdentityStore,
-        places: NodePaths,
+        paths: NodePaths,
         options: NodeOptions,
         state: NodeStateFile,
         group: asyncio.TaskGroup,
     ) -> None:
         self.membership = membership
-        self._places = places
+        self._paths = paths
         self._options = options
         self._state = state
         self._group = group
         self._certificates = CertificateRenewer(identities, lambda: self.membership.managers)
         self._channels = ManagerChannels(self._certificates.source)
-        self.manager: ManagerChild | None = None
+        self.manager: ManagerRunner | None = None
         self.agent = Agent(
-            membership, options.hostname, places, options.metrics_address, dial=self._channels.only, node=self
+            membership, options.hostname, paths, options.metrics_address, dial=self._channels.only, node=self
         )
-        self._lives: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
         self._role_change = asyncio.Lock()
 
     @property
@@ -110,43 +110,43 @@ class ClusterNode:
     @property
     def has_expired(self) -> bool:
         """Whether the certificate has expired, in which case other nodes reject this one."""
-        return self.certificate_ends_unix_ms <= time.time_ns() // 1_000_000
+        return self.certificate_expiry_unix_ms <= time.time_ns() // 1_000_000
 
     @property
-    def certificate_ends_unix_ms(self) -> int:
+    def certificate_expiry_unix_ms(self) -> int:
         """The expiry time of the certificate."""
         return self.identity.facts.not_after_unix_ms
 
     @property
     def manager_socket(self) -> Path:
         """The socket through which the local CLI reaches the manager."""
-        return self._places.manager_socket
+        return self._paths.manager_socket
 
     @property
     def is_manager_starting(self) -> bool:
         """Whether the node has a manager that does not accept connections yet, and is neither locked nor failed."""
-        if self.manager is None or self.manager.why_not_running:
+        if self.manager is None or self.manager.unavailable_reason:
             return False
         return not _is_listening(self.manager_socket)
 
     # ---- life cycle --------------------------------------------------------------------------------
 
-    async def start(self, beginning: ManagerStartup) -> None:
+    async def start(self, startup: ManagerStartup) -> None:
         """Starts all components without waiting for them to connect."""
-        for folder in (self._places.runtime_root, self._places.network_root):
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for directory in (self._paths.runtime_root, self._paths.network_root):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self.is_manager:
             # The manager is the slowest to start. The agent retries until it is up.
-            self._start_manager(beginning)
-        await asyncio.to_thread(replace_outdated_network_processes, self._places.network_root)
+            self._start_manager(startup)
+        await asyncio.to_thread(replace_outdated_network_processes, self._paths.network_root)
         await self._start_keeper()
-        self._lives = [
+        self._tasks = [
             self._group.create_task(self._watch_keeper(), name="keeper-watch"),
             self._group.create_task(self.agent.run(), name="agent"),
-            self._group.create_task(self._certificates.run(self._renewed), name="certificate"),
+            self._group.create_task(self._certificates.run(self._on_renewed), name="certificate"),
         ]
 
-    async def until_connected(self, what: str) -> None:
+    async def wait_connected(self, what: str) -> None:
         """Waits for a session with the leader.
 
         Args:
@@ -158,7 +158,7 @@ class ClusterNode:
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
         seen = False
         while not self.agent.session_connected:
-            failure = self.manager.why_not_running if self.manager is not None else ""
+            failure = self.manager.unavailable_reason if self.manager is not None else ""
             if failure or asyncio.get_running_loop().time() > deadline:
                 raise Unavailable(
                     what,
@@ -167,12 +167,12 @@ class ClusterNode:
                 )
             if not seen and self.is_manager and _is_listening(self.manager_socket):
                 seen = True
-                self.agent.turn_to_managers_now()
+                self.agent.reconnect_now()
             await asyncio.sleep(READY_POLL_S)
         if self.manager is not None:
-            self.manager.has_begun()
+            self.manager.mark_started()
 
-    async def until_manager_serves(self, what: str) -> None:
+    async def wait_for_manager(self, what: str) -> None:
         """Waits until the manager process accepts connections.
 
         Raises:
@@ -180,13 +180,15 @@ class ClusterNode:
         """
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
         while not (self.manager is not None and self.manager.running and _is_listening(self.manager_socket)):
-            failure = self.manager.why_not_running if self.manager is not None else "this node is no longer a manager"
+            failure = (
+                self.manager.unavailable_reason if self.manager is not None else "this node is no longer a manager"
+            )
             if failure or asyncio.get_running_loop().time() > deadline:
-                why = failure or f"the manager did not start within {READY_WAIT_S:g} s"
-                raise Unavailable(what, why, "check orchd's log and orch node info")
+                reason = failure or f"the manager did not start within {READY_WAIT_S:g} s"
+                raise Unavailable(what, reason, "check orchd's log and orch node info")
             await asyncio.sleep(READY_POLL_S)
-        self.manager.has_begun()
-        self.agent.turn_to_managers_now()
+        self.manager.mark_started()
+        self.agent.reconnect_now()
 
     def may_rejoin(self, token: str) -> bool:
         """Returns whether the node may join without leaving first.
@@ -200,7 +202,7 @@ class ClusterNode:
             return False
         return parse_token(token).root_digest in digests(self.identity.roots_pem)
 
-    async def ceases_to_be_manager(self) -> bool:
+    async def wait_for_demotion(self) -> bool:
         """Waits for a pending demotion to take effect, and returns whether the node is now a worker."""
         deadline = asyncio.get_running_loop().time() + DEMOTION_WAIT_S
         while True:
@@ -210,11 +212,11 @@ class ClusterNode:
 
     async def stop(self) -> None:
         """Stops the agent and the manager. Containers and the keeper keep running."""
-        lives, self._lives = self._lives, []
-        for life in reversed(lives):
-            life.cancel()
-        if lives:
-            await asyncio.wait(lives)
+        tasks, self._tasks = self._tasks, []
+        for task in reversed(tasks):
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
         if self.manager is not None:
             await self.manager.stop()
             self.manager = None
@@ -225,24 +227,24 @@ class ClusterNode:
         await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_SHUTDOWN)
         await self.stop()
 
-    async def take_down(self) -> list[str]:
+    async def tear_down(self) -> list[str]:
         """Stops the tasks, network, runtime and manager, and removes their state except volumes and images."""
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
-        for folder in ("manager", "logs", "snapshots", "uploads", "completions"):
-            await asyncio.to_thread(shutil.rmtree, self._places.state_dir / folder, ignore_errors=True)
-        for folder in ("tasks", "runtime", "network"):
-            await asyncio.to_thread(shutil.rmtree, self._places.run_dir / folder, ignore_errors=True)
+        for directory in ("manager", "logs", "snapshots", "uploads", "completions"):
+            await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
+        for directory in ("tasks", "runtime", "network"):
+            await asyncio.to_thread(shutil.rmtree, self._paths.run_dir / directory, ignore_errors=True)
         return notes
 
     # ---- updates from the leader -------------------------------------------------------------------
 
     def node_changed(self, node: objects.Node) -> None:
         """Renews the certificate if the node's role has changed or the leader requests rotation."""
-        wanted = _ROLES.get(node.role or node.spec.desired_role)
-        if wanted is not None and wanted is not self.identity.role:
-            log.info("role.changes", wanted=wanted, now=self.identity.role)
+        desired_role = _ROLES.get(node.role or node.spec.desired_role)
+        if desired_role is not None and desired_role is not self.identity.role:
+            log.info("node.role_changing", desired=desired_role, current=self.identity.role)
             self._certificates.renew_now()
         elif node.certificate.state == objects.ISSUANCE_STATE_ROTATE:
             self._certificates.renew_now()
@@ -252,24 +254,24 @@ class ClusterNode:
         self.membership = replace(self.membership, managers=addresses)
         self._state.save(self.membership)
 
-    async def _renewed(self, identity: Identity) -> None:
+    async def _on_renewed(self, identity: Identity) -> None:
         """Starts or stops the manager process to match the role in a new certificate."""
         async with self._role_change:
             if identity.role is CertificateRole.MANAGER and self.manager is None:
-                log.info("promoted", node=self.membership.node_id)
+                log.info("node.promoted", node=self.membership.node_id)
                 self._start_manager(ManagerStartup(join=self._another_manager()))
             elif identity.role is CertificateRole.WORKER and self.manager is not None:
-                log.info("demoted", node=self.membership.node_id)
+                log.info("node.demoted", node=self.membership.node_id)
                 await self.manager.stop()
                 self.manager = None
-                await asyncio.to_thread(shutil.rmtree, self._places.state_dir / "manager", ignore_errors=True)
+                await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / "manager", ignore_errors=True)
 
     # ---- processes ---------------------------------------------------------------------------------
 
-    def _start_manager(self, beginning: ManagerStartup) -> None:
+    def _start_manager(self, startup: ManagerStartup) -> None:
         settings = ManagerSettings(
-            state_dir=self._places.state_dir,
-            run_dir=self._places.run_dir,
+            state_dir=self._paths.state_dir,
+            run_dir=self._paths.run_dir,
             node_id=self.membership.node_id,
             listen_address=self.membership.listen_address,
             advertise_address=self.membership.advertise_address,
@@ -277,10 +279,10 @@ class ClusterNode:
             log_level=self._options.log_level,
         )
         others = [address for address in self.membership.managers if address != self.membership.advertise_address]
-        if beginning == ManagerStartup() and others:
+        if startup == ManagerStartup() and others:
             # Retry the join in case the manager crashed before completing it. A manager with state ignores this.
-            beginning = ManagerStartup(join=others[0])
-        self.manager = ManagerChild(settings, beginning, self._group)
+            startup = ManagerStartup(join=others[0])
+        self.manager = ManagerRunner(settings, startup, self._group)
 
     def _another_manager(self) -> str:
         own = self.membership.advertise_address
@@ -290,18 +292,18 @@ class ClusterNode:
         scope = self._options.scope
         with scope.adopting_keeper() if scope else contextlib.nullcontext():
             ensure_keeper(
-                root=str(self._places.runtime_root),
+                root=str(self._paths.runtime_root),
                 cgroup_parent=self._options.cgroup_parent,
-                wards={"network": network_command(root=self._places.network_root, node=self._options.hostname)},
+                wards={"network": network_command(root=self._paths.network_root, node=self._options.hostname)},
                 launch_prefix=scope.launch_prefix() if scope else (),
-                wards_on_demand={PROXY_PROCESS: proxy_command(root=self._places.network_root)},
+                wards_on_demand={PROXY_PROCESS: proxy_command(root=self._paths.network_root)},
             )
 
     async def _watch_keeper(self) -> None:
         """Restarts the keeper if it dies, which only a bug or an operator can cause."""
         while True:
             await asyncio.sleep(KEEPER_CHECK_S)
-            if keeper_runs(str(self._places.runtime_root)):
+            if keeper_runs(str(self._paths.runtime_root)):
                 continue
             log.error("keeper.died", why="unknown", then="restarting it; containers keep running")
             await self._start_keeper()

@@ -53,18 +53,18 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool) ->
                     "to leave anyway, use --force",
                 )
             await _demote(stub, membership.node_id)
-            await _until_demoted(stub, membership.node_id)
+            await _wait_until_demoted(stub, membership.node_id)
     except (OrchError, TimeoutError) as error:
         if isinstance(error, FailedPrecondition) and not force:
             raise
         if not force:
-            why = str(error) or f"the cluster did not demote this node within {_WAIT_S:g} s"
+            reason = str(error) or f"the cluster did not demote this node within {_WAIT_S:g} s"
             raise Unavailable(
                 "cannot leave",
-                why,
+                reason,
                 "check orch cluster info, or use --force to leave without notifying the other managers",
             ) from error
-        log.warning("leaving.forced", why=error)
+        log.warning("node.leave_forced", why=error)
         return [
             (
                 f"the other managers were not notified ({error}): remove this node on one of them with orch node rm "
@@ -92,7 +92,7 @@ async def _demote(stub: ControlAsyncStub, node_id: str) -> None:
         )
 
 
-async def _until_demoted(stub: ControlAsyncStub, node_id: str) -> None:
+async def _wait_until_demoted(stub: ControlAsyncStub, node_id: str) -> None:
     """Waits until the leader has demoted this node, or until the local manager exits as a result."""
     while True:
         try:

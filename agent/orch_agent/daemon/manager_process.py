@@ -16,7 +16,7 @@ EXIT_LOCKED: Final = 4
 #: The manager was removed from the cluster.
 EXIT_REMOVED: Final = 5
 #: The number of crashes during startup after which callers stop waiting for the manager.
-MOST_EARLY_DEATHS: Final = 4
+MAX_STARTUP_CRASHES: Final = 4
 _UNLOCK_KEY_FILE: Final = "unlock.key"
 
 
@@ -52,7 +52,7 @@ class ManagerStartup:
     force_new_cluster: bool = False
 
 
-def manager_command(settings: ManagerSettings, beginning: ManagerStartup) -> list[str]:
+def manager_command(settings: ManagerSettings, startup: ManagerStartup) -> list[str]:
     """Returns the command line of the manager process."""
     command = python_module(
         "orch_manager",
@@ -67,26 +67,26 @@ def manager_command(settings: ManagerSettings, beginning: ManagerStartup) -> lis
         *("--log-level", settings.log_level),
         *("--parent-pid", str(os.getpid())),
     )
-    if beginning.bootstrap is not None:
-        command += ["--bootstrap", str(beginning.bootstrap)]
-    if beginning.join:
-        command += ["--join", beginning.join]
-    if beginning.force_new_cluster:
+    if startup.bootstrap is not None:
+        command += ["--bootstrap", str(startup.bootstrap)]
+    if startup.join:
+        command += ["--join", startup.join]
+    if startup.force_new_cluster:
         command += ["--force-new-cluster"]
     return command
 
 
-class ManagerChild:
+class ManagerRunner:
     """Runs the manager and restarts it when it exits, unless the exit status forbids a restart."""
 
-    def __init__(self, settings: ManagerSettings, beginning: ManagerStartup, group: asyncio.TaskGroup) -> None:
+    def __init__(self, settings: ManagerSettings, startup: ManagerStartup, group: asyncio.TaskGroup) -> None:
         self._settings = settings
         self._group = group
-        self._beginning = beginning
+        self._startup = startup
         #: Whether recovery as the only manager is still pending. A locked manager must be unlocked first.
-        self._goes_on_alone = False
+        self._recovery_pending = False
         self._child = self._new_child()
-        self._life = group.create_task(self._child.run(), name="manager-process")
+        self._task = group.create_task(self._child.run(), name="manager-process")
 
     @property
     def running(self) -> bool:
@@ -108,9 +108,9 @@ class ManagerChild:
         return self._child.failure
 
     @property
-    def why_not_running(self) -> str:
+    def unavailable_reason(self) -> str:
         """The reason to stop waiting for the manager (a fatal exit or a crash loop), or an empty string."""
-        if self.failure or self._child.restarts < MOST_EARLY_DEATHS:
+        if self.failure or self._child.restarts < MAX_STARTUP_CRASHES:
             return self.failure
         status = self._child.last_status
         return (
@@ -118,10 +118,10 @@ class ManagerChild:
             f"{status}; see its log"
         )
 
-    def has_begun(self) -> None:
+    def mark_started(self) -> None:
         """Records that the manager has its state, so that later starts omit the startup options."""
-        self._beginning = ManagerStartup()
-        self._goes_on_alone = False
+        self._startup = ManagerStartup()
+        self._recovery_pending = False
 
     async def unlock(self, key: str) -> None:
         """Restarts a locked manager with a key. The key stays on a tmpfs until the process has read it."""
@@ -130,27 +130,27 @@ class ManagerChild:
             handle.write(key)
         await self.restart()
 
-    async def go_on_alone(self) -> None:
+    async def force_new_cluster(self) -> None:
         """Restarts the process as the cluster's only manager."""
-        self._goes_on_alone = True
+        self._recovery_pending = True
         await self.restart()
 
     async def restart(self) -> None:
         """Restarts the process."""
         await self.stop()
-        beginning = replace(self._beginning, force_new_cluster=self._goes_on_alone)
-        self._child = self._new_child(beginning)
-        self._life = self._group.create_task(self._child.run(), name="manager-process")
+        startup = replace(self._startup, force_new_cluster=self._recovery_pending)
+        self._child = self._new_child(startup)
+        self._task = self._group.create_task(self._child.run(), name="manager-process")
 
     async def stop(self) -> None:
         """Stops the process and does not restart it."""
         # An earlier caller may have been cancelled. A second cancellation would abandon the wait for the process.
-        if not self._life.cancelling():
-            self._life.cancel()
-        await asyncio.wait({self._life})
+        if not self._task.cancelling():
+            self._task.cancel()
+        await asyncio.wait({self._task})
 
-    def _new_child(self, beginning: ManagerStartup | None = None) -> ChildProcess:
-        first = manager_command(self._settings, beginning or self._beginning)
-        again = manager_command(self._settings, replace(self._beginning, force_new_cluster=False))
+    def _new_child(self, startup: ManagerStartup | None = None) -> ChildProcess:
+        command = manager_command(self._settings, startup or self._startup)
+        restart_command = manager_command(self._settings, replace(self._startup, force_new_cluster=False))
         fatal = (EXIT_STATE_UNUSABLE, EXIT_LOCKED, EXIT_REMOVED)
-        return ChildProcess("manager", first, command_again=again, fatal_exit_codes=fatal)
+        return ChildProcess("manager", command, restart_command=restart_command, fatal_exit_codes=fatal)

@@ -43,11 +43,11 @@ class DaemonOptions:
     scope: ContainerScope | None = None
 
 
-def _policy(word: str) -> str:
-    why = privileges.privilege_problem(word)
-    if why:
-        raise argparse.ArgumentTypeError(why)
-    return word
+def _policy(rule: str) -> str:
+    reason = privileges.privilege_problem(rule)
+    if reason:
+        raise argparse.ArgumentTypeError(reason)
+    return rule
 
 
 def _water_marks(text: str) -> WaterMarks | None:
@@ -63,11 +63,11 @@ def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
     Raises:
         SystemExit: a rule is not valid.
     """
-    words = environment.get(ALLOW_VARIABLE, "").split()
-    for word in words:
-        if why := privileges.privilege_problem(word):
-            sys.exit(f"orchd: {ALLOW_VARIABLE}: {why}")
-    return words
+    rules = environment.get(ALLOW_VARIABLE, "").split()
+    for rule in rules:
+        if reason := privileges.privilege_problem(rule):
+            sys.exit(f"orchd: {ALLOW_VARIABLE}: {reason}")
+    return rules
 
 
 def read_options(arguments: list[str]) -> DaemonOptions:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from orch_agent.host.processes import STOP_WAIT_S
 from orch_agent.host.systemd_notify import notify
 from orch_agent.network.sync import NetworkSync
-from orch_agent.session.client import FAREWELL_WAIT_S, SessionClient
+from orch_agent.session.client import CLOSE_TIMEOUT_S, SessionClient
 from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
@@ -36,13 +36,13 @@ def is_host_shutting_down() -> bool:
     """Returns whether systemd is stopping the whole host, rather than only orchd. Blocks briefly."""
     command = ["systemctl", "is-system-running"]
     try:
-        answer = subprocess.run(command, capture_output=True, check=False, timeout=defaults.SYSTEMD_CALL_MS / 1000)
+        response = subprocess.run(command, capture_output=True, check=False, timeout=defaults.SYSTEMD_CALL_MS / 1000)
     except FileNotFoundError:
         return False
     except (OSError, subprocess.TimeoutExpired) as error:
         log.warning("node.system_state_unknown", why=str(error))
         return False
-    return answer.stdout.strip() == b"stopping"
+    return response.stdout.strip() == b"stopping"
 
 
 class NodeShutdown:
@@ -69,27 +69,27 @@ class NodeShutdown:
         forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.published() else 0)
         self._network.close_ports()
         self._session.announce_stop(reason)
-        await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_alone, _LEADER_WAIT_S)
+        await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_offline, _LEADER_WAIT_S)
         limit_s = min(limit_s, self._longest_stop_s())
         # A grace period may be longer than the unit's TimeoutStopSec.
-        notify(f"EXTEND_TIMEOUT_USEC={(limit_s + _LEADER_WAIT_S + FAREWELL_WAIT_S + STOP_WAIT_S) * 1e6:.0f}")
+        notify(f"EXTEND_TIMEOUT_USEC={(limit_s + _LEADER_WAIT_S + CLOSE_TIMEOUT_S + STOP_WAIT_S) * 1e6:.0f}")
         await _wait_until(self._stop_remaining, limit_s)
-        await _wait_until(lambda: self._is_reported() or self._worker.is_alone, _LEADER_WAIT_S)
+        await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
         is_reported = self._is_reported()
-        await self._session.say_farewell()
-        stuck = [task_id for task_id, each in self._worker.controllers.items() if not each.is_over]
+        await self._session.close()
+        stuck = [task_id for task_id, each in self._worker.controllers.items() if not each.is_finished]
         log.info("node.stopped", leader_informed=is_reported, stuck_tasks=len(stuck))
         return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck]
 
     def _is_drain_ordered(self) -> bool:
         return self._worker.has_adopted_tasks and all(
-            each.is_over or each.task.desired_state > types.TASK_STATE_RUNNING
+            each.is_finished or each.task.desired_state > types.TASK_STATE_RUNNING
             for each in self._worker.controllers.values()
         )
 
     def _longest_stop_s(self) -> float:
-        plans = [each.prepared for each in self._worker.controllers.values() if each.prepared and not each.is_over]
+        plans = [each.prepared for each in self._worker.controllers.values() if each.prepared and not each.is_finished]
         return max((plan.stop_delay_s + plan.stop_grace_s for plan in plans), default=0) + LAST_GRACE_S + KILL_WAIT_S
 
     def _stop_remaining(self) -> bool:
@@ -100,12 +100,12 @@ class NodeShutdown:
                 task = objects.Task()
                 task.CopyFrom(controller.task)
                 task.desired_state = types.TASK_STATE_SHUTDOWN
-                controller.departure.mark_drained(at_once=False)
+                controller.drain.mark_drained(at_once=False)
                 controller.update(task)
-        return all(controller.is_put_away for controller in controllers)
+        return all(controller.is_cleaned_up for controller in controllers)
 
     def _is_reported(self) -> bool:
-        return self._session.facts.connected and all(map(self._reporter.is_acknowledged, self._worker.controllers))
+        return self._session.status.connected and all(map(self._reporter.is_acknowledged, self._worker.controllers))
 
 
 async def _wait_until(condition: Callable[[], bool], limit_s: float) -> None:

@@ -27,7 +27,7 @@ def replace_outdated_network_processes(root: Path) -> None:
     """Stops the processes that do not state the installed version, and blocks until they have exited.
 
     Args:
-        root: the folder of the network process.
+        root: the directory of the network process.
     """
     installed, pids = installed_version(), network_process_ids(root)
     # The proxy goes first: it must not see a port list written by a newer network process.
@@ -46,19 +46,19 @@ def replace_outdated_network_processes(root: Path) -> None:
 
 
 def network_process_ids(root: Path) -> dict[str, int]:
-    """Returns the pids of a node's network process and proxy, by module name.
+    """Returns the PIDs of a node's network process and proxy, by module name.
 
-    It reads /proc because older versions do not report their pid.
+    It reads /proc because older versions do not report their PID.
     """
-    folders = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_DIRECTORY)}
+    directories = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_DIRECTORY)}
     own_root, found = (_PROC / "self/root").stat(), {}
     for process in _PROC.glob("[0-9]*"):
         with contextlib.suppress(OSError):
             words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
-            for module, folder in folders.items():
+            for module, directory in directories.items():
                 if (
                     words[2:4] == ["-m", module]
-                    and folder in words
+                    and directory in words
                     # Not a container or another user that imitates the command line.
                     and os.path.samestat((process / "root").stat(), own_root)
                     and process.stat().st_uid == os.geteuid()

@@ -14,13 +14,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from orch_agent.assignments import Holdings
+from orch_agent.assignments import AssignedObjects
 from orch_agent.doctor import local_checks, plan
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.doctor.responder import PORT, Responder, listening_sockets
 from orch_agent.errors import AgentError, LinkLost, LinkRefused
 from orch_agent.network import probe_packets
-from orch_agent.network.desired_state import Here, network_wanted, services_on_networks
+from orch_agent.network.desired_state import LocalNode, desired_network, services_on_networks
 from orch_agent.network.mtu import interface_with, overhead_bytes, overlay_mtu
 from orch_agent.network.probe_packets import SMALL_BYTES, Packet
 from orch_agent.packet_client import PacketLink
@@ -37,7 +37,7 @@ _CONNECT_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class _Open:
+class _Examination:
     """An examination in progress."""
 
     id: str
@@ -52,8 +52,8 @@ class NetworkDoctor:
 
     Args:
         link: the connection to the network process.
-        here: returns this node's data-path settings.
-        held: returns the node's assignments.
+        local_node: returns this node's data-path settings.
+        assigned: returns the node's assignments.
         attached: returns the IDs of the tasks that are attached to a network.
         namespaces: the directory in which the network process mounts network namespaces.
     """
@@ -61,28 +61,28 @@ class NetworkDoctor:
     def __init__(
         self,
         link: PacketLink,
-        here: Callable[[], Here],
-        held: Callable[[], Holdings],
+        local_node: Callable[[], LocalNode],
+        assigned: Callable[[], AssignedObjects],
         attached: Callable[[], Collection[str]],
         namespaces: Path,
     ) -> None:
         self._link = link
-        self._find_here = here
-        self._held = held
+        self._get_local_node = local_node
+        self._assigned_objects = assigned
         self._attached = attached
         self._namespaces = namespaces
-        self._open: _Open | None = None
-        self._turn = asyncio.Lock()
-        self._ending: asyncio.Task[None] | None = None
+        self._current: _Examination | None = None
+        self._lock = asyncio.Lock()
+        self._expiry_task: asyncio.Task[None] | None = None
 
     @property
-    def _here(self) -> Here:
-        return self._find_here()
+    def _local_node(self) -> LocalNode:
+        return self._get_local_node()
 
     @property
     def task_ids(self) -> list[str]:
         """The ID of the examination's placeholder task while one is in progress."""
-        return [plan.NAME] if self._open is not None or self._turn.locked() else []
+        return [plan.NAME] if self._current is not None or self._lock.locked() else []
 
     async def examine(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
         """Runs one step of an examination.
@@ -93,54 +93,54 @@ class NetworkDoctor:
         if len(call.nodes) > plan.MAX_NODES:
             raise AgentError(f"cannot examine {len(call.nodes)} nodes; the limit is {plan.MAX_NODES}")
         arrived_ms = time.time_ns() // 1_000_000
-        async with self._turn:
+        async with self._lock:
             match call.step:
                 case calls.EXAMINATION_STEP_OPEN:
-                    return await self._begin(call)
+                    return await self._start(call)
                 case calls.EXAMINATION_STEP_PROBE:
                     return await self._probe(call)
                 case calls.EXAMINATION_STEP_CLOSE:
-                    if self._open is not None and self._open.id == call.examination_id:
-                        await self._end()
+                    if self._current is not None and self._current.id == call.examination_id:
+                        await self._close()
                     return calls.NetworkExamineResult(clock_unix_ms=arrived_ms)
                 case step:
                     raise AgentError(f"this node does not support examination step {step}; upgrade it")
 
     # ---- open and close ------------------------------------------------------------------------------
 
-    async def _begin(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        if self._open is not None and self._open.id != call.examination_id:
-            raise _another()
+    async def _start(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
+        if self._current is not None and self._current.id != call.examination_id:
+            raise _busy_error()
         result = calls.NetworkExamineResult()
-        interface = interface_with(self._here.data_path_address) if self._here.data_path_address else None
+        interface = interface_with(self._local_node.data_path_address) if self._local_node.data_path_address else None
         if interface is not None:
             result.interface, result.mtu_bytes = interface
-            result.driver = local_checks.driver_of(result.interface)
-            result.overlay_mtu_bytes = self._here.mtu
+            result.driver = local_checks.interface_driver(result.interface)
+            result.overlay_mtu_bytes = self._local_node.mtu
         found = await asyncio.gather(
-            self._join(call), local_checks.complaints_about_resolvers(), self._names(), self._network_process(call)
+            self._join(call), local_checks.check_resolvers(), self._check_names(), self._check_network_process(call)
         )
         result.complaints.extend(complaint for complaints in found for complaint in complaints)
         return result
 
     async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
         """Creates the temporary network, attaches the placeholder task and starts responding to probes."""
-        position = _position(call, self._here.node_id)
-        if self._open is not None or position is None or not self._here.data_path_address:
+        position = _position(call, self._local_node.node_id)
+        if self._current is not None or position is None or not self._local_node.data_path_address:
             return []
         # Use the interface's full MTU, so that each path is measured instead of assumed.
-        here = replace(self._here, mtu=overlay_mtu(self._here.data_path_address))
-        network = network_wanted(plan.network(call.data_path_port), here)
+        local_node = replace(self._local_node, mtu=overlay_mtu(self._local_node.data_path_address))
+        network = desired_network(plan.network(call.data_path_port), local_node)
         assert network is not None
-        known = services_on_networks(plan.service(call.nodes), self._here, {plan.NAME})[plan.NAME]
+        service = services_on_networks(plan.service(call.nodes), self._local_node, {plan.NAME})[plan.NAME]
         task = protocol.Task(plan.NAME, (protocol.TaskAddress(plan.NAME, str(plan.address_of(position))),), plan.NAME)
         try:
             await self._remove()
             await self._link.call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}, timeout_s=2)
-            services = {"network_id": plan.NAME, "services": [protocol.to_json(known)]}
+            services = {"network_id": plan.NAME, "services": [protocol.to_json(service)]}
             await self._link.call(protocol.OP_SERVICES_SET, services, timeout_s=2)
-            made = await self._link.call(protocol.OP_ATTACH, {"task": protocol.to_json(task)}, timeout_s=2)
-            namespace = Path(made["netns"])
+            attached = await self._link.call(protocol.OP_ATTACH, {"task": protocol.to_json(task)}, timeout_s=2)
+            namespace = Path(attached["netns"])
             responder = await Responder.start(*await run_inside(namespace, listening_sockets))
         except (LinkLost, LinkRefused, KernelError, OSError) as error:
             await self._remove()
@@ -150,25 +150,25 @@ class NetworkDoctor:
                     subject="overlay", what="the node cannot create an overlay network", why=str(error), advice=advice
                 )
             ]
-        self._open = _Open(call.examination_id, namespace, network.mtu, responder, self._end_later())
+        self._current = _Examination(call.examination_id, namespace, network.mtu, responder, self._schedule_expiry())
         return []
 
-    def _end_later(self) -> asyncio.TimerHandle:
+    def _schedule_expiry(self) -> asyncio.TimerHandle:
         def abandon() -> None:
-            self._ending = asyncio.get_running_loop().create_task(self._end_abandoned())
+            self._expiry_task = asyncio.get_running_loop().create_task(self._expire())
 
         return asyncio.get_running_loop().call_later(_ABANDONED_S, abandon)
 
-    async def _end_abandoned(self) -> None:
-        async with self._turn:
+    async def _expire(self) -> None:
+        async with self._lock:
             log.info("doctor.abandoned")
-            await self._end()
+            await self._close()
 
-    async def _end(self) -> None:
-        if self._open is not None:
-            self._open.timer.cancel()
-            self._open.responder.close()
-            self._open = None
+    async def _close(self) -> None:
+        if self._current is not None:
+            self._current.timer.cancel()
+            self._current.responder.close()
+            self._current = None
             await self._remove()
 
     async def _remove(self) -> None:
@@ -179,29 +179,29 @@ class NetworkDoctor:
 
     # ---- local checks --------------------------------------------------------------------------------
 
-    async def _names(self) -> list[calls.NodeFinding]:
-        wanted = local_checks.lookups(self._held(), self._here, self._attached(), self._namespaces)
-        return await local_checks.complaints_about_names(wanted)
+    async def _check_names(self) -> list[calls.NodeFinding]:
+        lookups = local_checks.lookups(self._assigned_objects(), self._local_node, self._attached(), self._namespaces)
+        return await local_checks.check_names(lookups)
 
-    async def _network_process(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
+    async def _check_network_process(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
         with suppress(LinkLost, LinkRefused):
             status = await self._link.call(protocol.OP_STATUS, timeout_s=2)
-            return local_checks.complaints_of_network_process(status, call.nodes, call.data_path_port)
+            return local_checks.check_network_process(status, call.nodes, call.data_path_port)
         return []
 
     # ---- other nodes ---------------------------------------------------------------------------------
 
     async def _probe(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        position = _position(call, self._here.node_id)
-        if position is None or not self._here.data_path_address:
+        position = _position(call, self._local_node.node_id)
+        if position is None or not self._local_node.data_path_address:
             return calls.NetworkExamineResult()
-        if self._open is not None and self._open.id != call.examination_id:
-            raise _another()
+        if self._current is not None and self._current.id != call.examination_id:
+            raise _busy_error()
         peers = {plan.address_of(other): call.nodes[other] for other in plan.peers_of(position, len(call.nodes))}
         by_address = {str(address): node for address, node in peers.items() if node.data_path_address}
-        own_address = self._here.data_path_address
+        own_address = self._local_node.data_path_address
         interface = interface_with(own_address)
-        largest = interface[1] if interface is not None else self._here.mtu + overhead_bytes(own_address)
+        largest = interface[1] if interface is not None else self._local_node.mtu + overhead_bytes(own_address)
         mtus, closed = await asyncio.gather(
             asyncio.to_thread(
                 probe_packets.path_mtu, [node.data_path_address for node in by_address.values()], largest
@@ -209,16 +209,18 @@ class NetworkDoctor:
             self._closed_ports([node for node in by_address.values() if node.answers and node.manager_address]),
         )
         # Networks adapt their MTU to the path, so no task sends larger packets than this.
-        passing = {
+        path_mtus = {
             address: mtus.get(node.data_path_address, 0) - overhead_bytes(own_address)
             for address, node in by_address.items()
             if node.answers
         }
-        overlay = await self._probe_overlay(passing)
+        overlay = await self._probe_overlay(path_mtus)
         forwarded = await self._forwarded(mtus)
         result = calls.NetworkExamineResult()
         narrowest = min((size for size in mtus.values() if size > SMALL_BYTES), default=largest)
-        result.complaints.extend(local_checks.complaints_about_sizes(self._held(), self._here, narrowest, largest))
+        result.complaints.extend(
+            local_checks.check_mtus(self._assigned_objects(), self._local_node, narrowest, largest)
+        )
         for address, node in by_address.items():
             small, full, stream = (address in reached for reached in overlay)
             result.probes.add(
@@ -233,35 +235,35 @@ class NetworkDoctor:
             )
         return result
 
-    async def _probe_overlay(self, passing: Mapping[str, int]) -> tuple[set[str], set[str], set[str]]:
+    async def _probe_overlay(self, path_mtus: Mapping[str, int]) -> tuple[set[str], set[str], set[str]]:
         """Returns the addresses reached by a small packet, by a full-size packet and by a TCP stream.
 
         Args:
-            passing: the measured path MTU for each address, in bytes. A tiny value means that the host ignores large
+            path_mtus: the measured path MTU for each address, in bytes. A tiny value means that the host ignores large
                 pings, so the interface's MTU is tried instead.
         """
-        if self._open is None:
+        if self._current is None:
             return set(), set(), set()
-        mtu = self._open.mtu
-        largest = {address: min(size, mtu) if size > SMALL_BYTES else mtu for address, size in passing.items()}
+        mtu = self._current.mtu
+        largest = {address: min(size, mtu) if size > SMALL_BYTES else mtu for address, size in path_mtus.items()}
 
         def probe() -> tuple[set[str], set[str], set[str]]:
             sent = [Packet(address, size) for address in largest for size in (SMALL_BYTES, largest[address])]
-            back = probe_packets.echo(sent, PORT)
-            small = {packet.address for packet in back}
-            full = {packet.address for packet in back if packet.size_bytes == largest[packet.address]}
+            replies = probe_packets.echo(sent, PORT)
+            small = {packet.address for packet in replies}
+            full = {packet.address for packet in replies if packet.size_bytes == largest[packet.address]}
             return small, full, probe_packets.streams(full, PORT)
 
-        return await run_inside(self._open.namespace, probe)
+        return await run_inside(self._current.namespace, probe)
 
     async def _forwarded(self, answering: Collection[str]) -> set[str]:
         """Returns which of the reachable node addresses can also be reached from inside a task."""
-        if self._open is None or not answering:
+        if self._current is None or not answering:
             return set()
         sent = [Packet(address, SMALL_BYTES) for address in answering]
         return {
             packet.address
-            for packet in await run_inside(self._open.namespace, lambda: probe_packets.ping(sent, tries=3))
+            for packet in await run_inside(self._current.namespace, lambda: probe_packets.ping(sent, tries=3))
         }
 
     @staticmethod
@@ -277,19 +279,19 @@ class NetworkDoctor:
             writer.close()
             return []
 
-        async def of_manager(node: calls.ExaminedNode) -> list[int]:
+        async def probe_manager(node: calls.ExaminedNode) -> list[int]:
             address = parse_address(node.manager_address)
             return [
                 port for found in await asyncio.gather(*map(closed, (address, address.for_joining))) for port in found
             ]
 
-        found = await asyncio.gather(*map(of_manager, managers))
+        found = await asyncio.gather(*map(probe_manager, managers))
         return {node.node_id: ports for node, ports in zip(managers, found, strict=True)}
 
 
-def _another() -> AgentError:
+def _busy_error() -> AgentError:
     return AgentError("another examination of the network is in progress; try again in a few seconds")
 
 
 def _position(call: calls.NetworkExamineCall, node_id: str) -> int | None:
-    return next((place for place, node in enumerate(call.nodes) if node.node_id == node_id), None)
+    return next((index for index, node in enumerate(call.nodes) if node.node_id == node_id), None)

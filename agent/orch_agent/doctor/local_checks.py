@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from orch_agent.assignments import Holdings
+from orch_agent.assignments import AssignedObjects
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.network import probe_packets
-from orch_agent.network.desired_state import Here, services_on_networks, spans_nodes
+from orch_agent.network.desired_state import LocalNode, services_on_networks, spans_nodes
 from orch_agent.network.mtu import encryption_bytes, overhead_bytes
 from orch_kernel import KernelError
 from orch_model.network.addressing import data_path_ports
@@ -22,9 +22,9 @@ from orch_proto import node_pb2 as calls
 
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 #: A name that cannot exist, so a resolver responds without forwarding the query (RFC 6761).
-_NO_NAME: Final = "orch-doctor.invalid"
+_NONEXISTENT_NAME: Final = "orch-doctor.invalid"
 #: The maximum number of networks in which name resolution is tested.
-_LOOKUPS: Final = 16
+_MAX_LOOKUPS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,17 +36,19 @@ class Lookup:
     name: str
 
 
-async def complaints_about_resolvers() -> list[calls.NodeFinding]:
+async def check_resolvers() -> list[calls.NodeFinding]:
     """Queries the node's name servers and reports those that do not respond."""
     try:
         servers = parse_resolv_conf(_RESOLV_CONF.read_text(encoding="utf-8", errors="replace"))
     except OSError:
         servers = ()
-    answers = await asyncio.gather(*(asyncio.to_thread(probe_packets.resolve, server, _NO_NAME) for server in servers))
-    return resolver_complaints({server: answer is not None for server, answer in zip(servers, answers, strict=True)})
+    answers = await asyncio.gather(
+        *(asyncio.to_thread(probe_packets.resolve, server, _NONEXISTENT_NAME) for server in servers)
+    )
+    return resolver_findings({server: response is not None for server, response in zip(servers, answers, strict=True)})
 
 
-def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
+def resolver_findings(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
     """Reports a problem if all name servers are unresponsive, and a note if only some are or none is configured."""
     silent = [server for server, answers in answering.items() if not answers]
     if not answering:
@@ -61,98 +63,100 @@ def resolver_complaints(answering: Mapping[str, bool]) -> list[calls.NodeFinding
         ]
     if not silent:
         return []
-    every = len(silent) == len(answering)
+    all_failed = len(silent) == len(answering)
     verb = "does" if len(silent) == 1 else "do"
     return [
         calls.NodeFinding(
             subject="resolver",
             what="tasks cannot resolve names outside the cluster"
-            if every
+            if all_failed
             else "names outside the cluster resolve slowly",
             why=f"{' and '.join(silent)} in {_RESOLV_CONF} {verb} not respond on port 53",
             advice="configure a working name server, or allow the node to reach this one",
-            note=not every,
+            note=not all_failed,
         )
     ]
 
 
-def lookups(held: Holdings, here: Here, attached: Collection[str], namespaces: Path) -> list[Lookup]:
+def lookups(
+    assigned: AssignedObjects, local_node: LocalNode, attached: Collection[str], namespaces: Path
+) -> list[Lookup]:
     """Picks one local task and one service name to resolve for each network that has both."""
     names: dict[str, str] = {}
-    for service in held.services.values():
-        for network_id, known in services_on_networks(service, here, ()).items():
+    for service in assigned.services.values():
+        for network_id, known in services_on_networks(service, local_node, ()).items():
             if known.vip:
                 names.setdefault(network_id, known.name)
     found: dict[str, Lookup] = {}
     for task_id in attached:
-        task = held.tasks.get(task_id)
-        for on in task.networks if task is not None else ():
-            network = held.networks.get(on.network_id)
-            if network is not None and on.network_id in names and on.network_id not in found:
+        task = assigned.tasks.get(task_id)
+        for attachment in task.networks if task is not None else ():
+            network = assigned.networks.get(attachment.network_id)
+            if network is not None and attachment.network_id in names and attachment.network_id not in found:
                 path = namespaces / f"task-{task_id}"
-                found[on.network_id] = Lookup(path, network.spec.annotations.name, names[on.network_id])
-    return list(found.values())[:_LOOKUPS]
+                found[attachment.network_id] = Lookup(path, network.spec.annotations.name, names[attachment.network_id])
+    return list(found.values())[:_MAX_LOOKUPS]
 
 
-async def complaints_about_names(wanted: Iterable[Lookup]) -> list[calls.NodeFinding]:
+async def check_names(planned: Iterable[Lookup]) -> list[calls.NodeFinding]:
     """Reports the names that this node's tasks cannot resolve."""
-    found = await asyncio.gather(*map(_fails, wanted))
+    found = await asyncio.gather(*map(_failed_lookup, planned))
     return [
         calls.NodeFinding(
             subject="names",
             what=f"tasks in network {lookup.network} cannot resolve {lookup.name}",
-            why=f"{limits.DNS_ADDRESS} does not respond" if answer is None else "the response contains no address",
+            why=f"{limits.DNS_ADDRESS} does not respond" if response is None else "the response contains no address",
             advice=(
                 "wait 30 seconds for an automatic repair and try again; if it persists, check orchd's log on that node"
             ),
         )
-        for lookup, answer in filter(None, found)
+        for lookup, response in filter(None, found)
     ]
 
 
-async def _fails(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None:
+async def _failed_lookup(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None:
     # The task may have exited and lost its namespace.
     with suppress(OSError, KernelError):
-        answer = await run_inside(lookup.namespace, lambda: probe_packets.resolve(limits.DNS_ADDRESS, lookup.name))
-        if answer is None or answer[1] == 0:
-            return lookup, answer
+        response = await run_inside(lookup.namespace, lambda: probe_packets.resolve(limits.DNS_ADDRESS, lookup.name))
+        if response is None or response[1] == 0:
+            return lookup, response
     return None
 
 
-def complaints_about_sizes(
-    held: Holdings, here: Here, passing_bytes: int, interface_bytes: int
+def check_mtus(
+    assigned: AssignedObjects, local_node: LocalNode, min_path_mtu: int, interface_bytes: int
 ) -> list[calls.NodeFinding]:
     """Reports networks that cannot adapt to the path MTU because their MTU is fixed or IPv6 needs more.
 
     Args:
-        held: the node's assignments.
-        here: this node.
-        passing_bytes: the largest packet that reaches all other nodes.
+        assigned: the node's assignments.
+        local_node: this node.
+        min_path_mtu: the largest packet that reaches all other nodes.
         interface_bytes: the local interface's MTU. Packets that exceed only this limit are fragmented and arrive.
     """
     found: list[calls.NodeFinding] = []
-    if passing_bytes >= interface_bytes:
+    if min_path_mtu >= interface_bytes:
         return found
-    for network in held.networks.values():
-        if not spans_nodes(network, here):
+    for network in assigned.networks.values():
+        if not spans_nodes(network, local_node):
             continue
-        overhead = overhead_bytes(here.data_path_address)
-        overhead += encryption_bytes(here.data_path_address) if network.spec.encrypted else 0
-        fits, needed = passing_bytes - overhead, limits.MIN_IPV6_MTU if network.spec.enable_ipv6 else 0
+        overhead = overhead_bytes(local_node.data_path_address)
+        overhead += encryption_bytes(local_node.data_path_address) if network.spec.encrypted else 0
+        fits, needed = min_path_mtu - overhead, limits.MIN_IPV6_MTU if network.spec.enable_ipv6 else 0
         if max(network.spec.mtu, needed) <= fits:
             continue
         if needed > fits:
-            why = f"IPv6 needs {needed} bytes, but the path to other nodes carries only {fits}"
+            reason = f"IPv6 needs {needed} bytes, but the path to other nodes carries only {fits}"
             advice = f"raise the path MTU to {needed + overhead} bytes, or create the network without IPv6"
         else:
-            why = f"its mtu is set to {network.spec.mtu}, but the path to other nodes carries only {fits}"
+            reason = f"its mtu is set to {network.spec.mtu}, but the path to other nodes carries only {fits}"
             advice = f"create the network with mtu={fits}, or omit mtu so that it adapts to the path"
         what = f"large packets between tasks in network {network.spec.annotations.name} are dropped"
-        found.append(calls.NodeFinding(subject="size", what=what, why=why, advice=advice))
+        found.append(calls.NodeFinding(subject="size", what=what, why=reason, advice=advice))
     return found
 
 
-def complaints_of_network_process(
+def check_network_process(
     status: Mapping[str, Any], nodes: Iterable[calls.ExaminedNode], data_path_port: int
 ) -> list[calls.NodeFinding]:
     """Reports the network process's findings: other firewalls, warnings and unresponsive encryption peers.
@@ -165,8 +169,8 @@ def complaints_of_network_process(
     names = {node.data_path_address: node.hostname for node in nodes if node.answers}
     _, port = data_path_ports(data_path_port)
     return [
-        *(_note("firewall", sentence) for sentence in status["firewalls"]),
-        *(_note("network", sentence) for sentence in status["warnings"]),
+        *(_note("firewall", message) for message in status["firewalls"]),
+        *(_note("network", message) for message in status["warnings"]),
         *(
             calls.NodeFinding(
                 subject="encryption",
@@ -180,12 +184,12 @@ def complaints_of_network_process(
     ]
 
 
-def _note(subject: str, sentence: str) -> calls.NodeFinding:
-    what, _, why = sentence.partition(":")
-    return calls.NodeFinding(subject=subject, what=what, why=why.strip(), note=True)
+def _note(subject: str, message: str) -> calls.NodeFinding:
+    what, _, reason = message.partition(":")
+    return calls.NodeFinding(subject=subject, what=what, why=reason.strip(), note=True)
 
 
-def driver_of(interface: str) -> str:
+def interface_driver(interface: str) -> str:
     """Returns the name of an interface's driver, or an empty string if it has none."""
     with suppress(OSError):
         return (Path("/sys/class/net") / interface / "device" / "driver").readlink().name

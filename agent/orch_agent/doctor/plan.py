@@ -43,23 +43,23 @@ def peers_of(position: int, count: int) -> list[int]:
 
 def network(data_path_port: int) -> objects.Network:
     """Returns the temporary network in the form that the allocator would produce."""
-    made = objects.Network(id=NAME, vni=defaults.VNI_DOCTOR, data_path_port=data_path_port)
-    made.spec.annotations.name = NAME
-    made.ipam.pools.add(subnet=str(SUBNET), gateway=str(GATEWAY))
-    return made
+    result = objects.Network(id=NAME, vni=defaults.VNI_DOCTOR, data_path_port=data_path_port)
+    result.spec.annotations.name = NAME
+    result.ipam.pools.add(subnet=str(SUBNET), gateway=str(GATEWAY))
+    return result
 
 
 def service(nodes: Sequence[calls.ExaminedNode]) -> dispatcher.ServiceEndpoints:
     """Returns a service with one task on each responsive node."""
-    made = dispatcher.ServiceEndpoints(service_id=NAME, name=NAME, mode=types.ENDPOINT_MODE_VIP)
-    on = made.networks.add(network_id=NAME, virtual_ip=str(VIRTUAL_ADDRESS))
+    result = dispatcher.ServiceEndpoints(service_id=NAME, name=NAME, mode=types.ENDPOINT_MODE_VIP)
+    attachment = result.networks.add(network_id=NAME, virtual_ip=str(VIRTUAL_ADDRESS))
     for position, node in enumerate(nodes):
         if node.answers and node.data_path_address:
-            on.endpoints.add(
+            attachment.endpoints.add(
                 task_id=f"{NAME}-{position}",
                 slot=position + 1,
                 address=f"{address_of(position)}/{SUBNET.prefixlen}",
                 node_id=node.node_id,
                 data_path_address=node.data_path_address,
             )
-    return made
+    return result

@@ -52,7 +52,7 @@ class Responder:
     async def start(cls, datagrams: socket.socket, streams: socket.socket) -> Responder:
         """Takes ownership of the sockets and starts serving."""
         transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(_Echo, sock=datagrams)
-        return cls(transport, await asyncio.start_server(_take_stream, sock=streams))
+        return cls(transport, await asyncio.start_server(_handle_stream, sock=streams))
 
     def close(self) -> None:
         """Stops listening. Open connections finish on their own."""
@@ -60,7 +60,7 @@ class Responder:
         self._server.close()
 
 
-async def _take_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _handle_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
         async with asyncio.timeout(_STREAM_TIMEOUT_S):
             data = await reader.readexactly(STREAM_BYTES)

@@ -43,7 +43,7 @@ def _features(data_path_address: str) -> list[str]:
     try:
         return node_features()
     except KernelError as error:
-        log.warning("node.no_features", why=str(error))
+        log.warning("node.features_unknown", why=str(error))
         return []
 
 

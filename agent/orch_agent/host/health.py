@@ -19,8 +19,8 @@ from orch_runtime.protocol import OP_VERSION
 log = logs.get("node")
 _INTERVAL_S = defaults.NODE_CHECK_INTERVAL_MS / 1000
 _STABLE_S = defaults.NODE_PROCESS_STABLE_MS / 1000
-#: Every task writes to these folders of the state directory. Each may be a file system of its own.
-_TASK_FOLDERS = ("", "snapshots", "logs")
+#: Every task writes to these directories of the state directory. Each may be a file system of its own.
+_TASK_DIRECTORIES = ("", "snapshots", "logs")
 #: A small file system needs no more than this share of its size free.
 _MAX_RESERVE_SHARE = 0.02
 
@@ -79,7 +79,7 @@ class NodeHealth:
 
     def __init__(self, runtime: PacketLink, network: PacketLink, state_dir: Path, run_dir: Path) -> None:
         self._processes = (("supervisor", runtime, OP_VERSION), ("network process", network, OP_PING))
-        self._reserves = {state_dir / name: defaults.NODE_FREE_STATE_BYTES for name in _TASK_FOLDERS}
+        self._reserves = {state_dir / name: defaults.NODE_FREE_STATE_BYTES for name in _TASK_DIRECTORIES}
         self._reserves[run_dir] = defaults.NODE_FREE_RUN_BYTES
         self._problems: dict[str | Path, str] = {}
 
@@ -98,32 +98,34 @@ class NodeHealth:
     async def _watch_process(self, name: str, link: PacketLink, operation: str, on_change: Callable[[], None]) -> None:
         health = ProcessHealth(name)
         while True:
-            answers, losses, began_s = link.answers, link.losses, time.monotonic()
+            responses, disconnects, started_s = link.responses, link.disconnects, time.monotonic()
             # Any response counts, because the probe may be queued behind other requests.
             with suppress(LinkLost, LinkRefused):
                 await link.call(operation, timeout_s=_INTERVAL_S)
-            await asyncio.sleep(began_s + _INTERVAL_S - time.monotonic())
-            problem = health.observe(time.monotonic(), answered=link.answers > answers, crashed=link.losses > losses)
+            await asyncio.sleep(started_s + _INTERVAL_S - time.monotonic())
+            problem = health.observe(
+                time.monotonic(), answered=link.responses > responses, crashed=link.disconnects > disconnects
+            )
             self._record(name, problem, on_change)
 
     async def _watch_storage(self, on_change: Callable[[], None]) -> None:
         while True:
-            for folder, problem in (await asyncio.to_thread(self._check_storage)).items():
-                self._record(folder, problem and f"{folder} {problem}", on_change)
+            for directory, problem in (await asyncio.to_thread(self._check_storage)).items():
+                self._record(directory, problem and f"{directory} {problem}", on_change)
             await asyncio.sleep(_INTERVAL_S)
 
     def _check_storage(self) -> dict[Path, str]:
         found = dict.fromkeys(self._reserves, "")
-        for folder, reserve_bytes in self._reserves.items():
-            if found.get(folder.parent):
+        for directory, reserve_bytes in self._reserves.items():
+            if found.get(directory.parent):
                 continue
-            recovering = bool(self._problems.get(folder))
+            recovering = bool(self._problems.get(directory))
             try:
-                found[folder] = storage_problem(os.statvfs(folder), reserve_bytes, recovering=recovering)
+                found[directory] = storage_problem(os.statvfs(directory), reserve_bytes, recovering=recovering)
             except FileNotFoundError:
                 continue  # the first task creates it
             except OSError as error:
-                found[folder] = f"is not accessible ({error.strerror})"
+                found[directory] = f"is not accessible ({error.strerror})"
         return found
 
     def _record(self, subject: str | Path, problem: str, on_change: Callable[[], None]) -> None:

@@ -75,13 +75,13 @@ class NodeStateFile:
             raise FailedPrecondition(f"cannot read {identities.directory}", "it is missing", RESTORE_OR_LEAVE)
         return membership
 
-    def set_manager_state_aside(self) -> list[str]:
+    def archive_manager_state(self) -> list[str]:
         """Renames the manager's state, which may be the cluster's only copy. Returns notes for the user."""
         manager = self._path.with_name("manager")
         if not manager.exists():
             return []
-        kept = manager.rename(f"{manager}-{new_id()}")
-        return [f"the manager's state was moved to {kept}"]
+        archive = manager.rename(f"{manager}-{new_id()}")
+        return [f"the manager's state was moved to {archive}"]
 
     def save(self, membership: NodeMembership) -> None:
         """Writes the membership so that it survives power loss."""

@@ -32,7 +32,7 @@ class ChildProcess:
     Args:
         name: the name used in logs.
         command: the command line.
-        command_again: the command line for restarts, if it differs.
+        restart_command: the command line for restarts, if it differs.
         fatal_exit_codes: the exit codes after which the process must not be restarted.
     """
 
@@ -41,7 +41,7 @@ class ChildProcess:
         name: str,
         command: Sequence[str],
         *,
-        command_again: Sequence[str] = (),
+        restart_command: Sequence[str] = (),
         fatal_exit_codes: Sequence[int] = (),
     ) -> None:
         self.name = name
@@ -51,14 +51,14 @@ class ChildProcess:
         #: The most recent exit status, or None if the process has never exited.
         self.last_status: int | None = None
         self._command = list(command)
-        self._command_again = list(command_again or command)
+        self._restart_command = list(restart_command or command)
         self._fatal = frozenset(fatal_exit_codes)
 
     async def run(self) -> None:
         """Keeps the child running until cancelled, then stops it."""
         delay_s = RESTART_FIRST_S
         while True:
-            began = time.monotonic()
+            started_at = time.monotonic()
             process = await asyncio.create_subprocess_exec(*self._command, stdin=asyncio.subprocess.DEVNULL)
             self.pid = process.pid
             log.info("process.started", name=self.name, pid=process.pid)
@@ -74,12 +74,12 @@ class ChildProcess:
                 self.failure = f"the {self.name} process refused to run (exit status {code}); see its log"
                 log.error("process.refused", name=self.name, status=code)
                 return
-            if time.monotonic() - began > STEADY_S:
+            if time.monotonic() - started_at > STEADY_S:
                 delay_s = RESTART_FIRST_S
-            log.warning("process.ended", name=self.name, status=code, restart_in_s=delay_s)
+            log.warning("process.exited", name=self.name, status=code, restart_in_s=delay_s)
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RESTART_LAST_S)
-            self._command = self._command_again
+            self._command = self._restart_command
             self.restarts += 1
 
 

@@ -105,8 +105,8 @@ class ContainerScope:
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as placeholder:
             assert placeholder.stdout is not None
             if not placeholder.stdout.readline():
-                why = placeholder.communicate()[1].strip()
-                raise Unavailable(f"cannot create {self.unit}: {why}; see: systemctl status {self.unit}")
+                reason = placeholder.communicate()[1].strip()
+                raise Unavailable(f"cannot create {self.unit}: {reason}; see: systemctl status {self.unit}")
             # The supervisor can enable controllers only while the scope's own cgroup has no process.
             for mount in _service_cgroups():
                 self._move(mount, placeholder.pid)
@@ -139,12 +139,12 @@ def descends_from_keeper(pid: int) -> bool:
 
 
 def _service_cgroups() -> dict[Path, Path]:
-    """Returns orchd's own cgroup folder by mount point, for each hierarchy in which systemd tracks the service."""
+    """Returns orchd's own cgroup directory by mount point, for each hierarchy in which systemd tracks the service."""
     controllers, unified = read_cgroup_mounts()
-    folders = {}
+    directories = {}
     for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():
         _, names, path = line.split(":", 2)
         mount = controllers.get(names.split(",")[0]) if names else unified
         if mount and PurePosixPath(path).suffix == ".service":
-            folders[Path(mount)] = Path(mount + path)
-    return folders
+            directories[Path(mount)] = Path(mount + path)
+    return directories

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Final
 
 from orch_agent.network import probe_packets
-from orch_agent.network.desired_state import Here
+from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.mtu import interface_with, overhead_bytes
 from orch_kernel import KernelError
 from orch_model.network.addressing import data_path_ports, port_problem
@@ -26,35 +26,35 @@ from orch_rpc.errors import InvalidArgument
 
 log = logs.get("network")
 #: The interval between checks of the interface and routes. A check costs a few system calls.
-LOOK_S: Final = 5.0
+POLL_INTERVAL_S: Final = 5.0
 #: The interval between path probes. A probe sends a full-size packet to every peer.
 PROBE_S: Final = 60.0
 MAX_PROBED: Final = 256
 _IP_MTU: Final = 14  # linux/in.h
 
 
-def own_address_of(wanted: str) -> str:
+def resolve_data_path_address(requested: str) -> str:
     """Resolves ``--data-path-addr``, which is a local address or an interface whose first address is used.
 
     Raises:
         InvalidArgument: the host has no such address or interface.
     """
-    what = f"cannot use the data-path address {wanted}"
+    what = f"cannot use the data-path address {requested}"
     try:
         links = addresses_by_link()
     except KernelError as error:
         raise InvalidArgument(what, str(error)) from error
-    if links.get(wanted):
-        return links[wanted][0]
-    if any(wanted in addresses for addresses in links.values()):
-        return wanted
+    if links.get(requested):
+        return links[requested][0]
+    if any(requested in addresses for addresses in links.values()):
+        return requested
     known = ", ".join(f"{address} ({name})" for name, addresses in links.items() for address in addresses[:1])
     raise InvalidArgument(
         what, "it is not assigned to any interface on this host", f"use one of {known}" if known else ""
     )
 
 
-def refuse_port(port: int) -> None:
+def check_data_path_port(port: int) -> None:
     """Checks that a data-path port is valid and free on this host.
 
     Raises:
@@ -65,22 +65,22 @@ def refuse_port(port: int) -> None:
     if problem := port_problem(port):
         raise InvalidArgument(what, problem, "choose another port with --data-path-port")
     for each in (plain, encrypted):
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as trying:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             try:
-                trying.bind(("", each))
+                sock.bind(("", each))
             except OSError as error:
-                why = f"{each}/udp is in use on this host ({error.strerror})"
+                reason = f"{each}/udp is in use on this host ({error.strerror})"
                 advice = "stop the program that uses it, or choose another port with --data-path-port"
-                raise InvalidArgument(what, why, advice) from error
+                raise InvalidArgument(what, reason, advice) from error
 
 
 def route_mtu(address: str) -> int:
     """Returns the kernel's path MTU for an address in bytes (from the route or from ICMP), or 0 if unknown."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as asking:
-        asking.connect((address, 9))  # sends nothing
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.connect((address, 9))  # sends nothing
         level, option = (socket.IPPROTO_IPV6, 24) if family is socket.AF_INET6 else (socket.IPPROTO_IP, _IP_MTU)
-        return asking.getsockopt(level, option)
+        return sock.getsockopt(level, option)
     return 0
 
 
@@ -88,21 +88,21 @@ class DataPath:
     """Keeps the node's overlay MTU and encryption key up to date.
 
     Args:
-        here: the node's initial settings.
+        local_node: the node's initial settings.
         peers: returns the data-path addresses of the nodes that local tasks communicate with.
         changed: called when the MTU or the key changes.
-        find_key: returns the node's public key for encrypted networks. None if the kernel cannot encrypt.
+        fetch_key: returns the node's public key for encrypted networks. None if the kernel cannot encrypt.
     """
 
     def __init__(
         self,
-        here: Here,
+        local_node: LocalNode,
         peers: Callable[[], Collection[str]],
-        changed: Callable[[Here], None],
-        find_key: Callable[[], Awaitable[bytes]] | None = None,
+        changed: Callable[[LocalNode], None],
+        fetch_key: Callable[[], Awaitable[bytes]] | None = None,
     ) -> None:
-        self.here = here
-        self._find_key = find_key
+        self.local_node = local_node
+        self._fetch_key = fetch_key
         self._peers = peers
         self._changed = changed
         self._probed: dict[str, int] = {}
@@ -111,32 +111,32 @@ class DataPath:
 
     async def watch(self) -> None:
         """Checks the data path periodically until cancelled."""
-        while self.here.data_path_address:
-            await self.look()
-            await asyncio.sleep(LOOK_S)
+        while self.local_node.data_path_address:
+            await self.check()
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def learn_key(self) -> None:
+    async def refresh_key(self) -> None:
         """Fetches the node's key, which changes if the WireGuard device is recreated."""
-        key = await self._find_key() if self._find_key is not None else b""
-        if key != self.here.key:
-            self.here = replace(self.here, key=key)
-            self._changed(self.here)
+        key = await self._fetch_key() if self._fetch_key is not None else b""
+        if key != self.local_node.key:
+            self.local_node = replace(self.local_node, key=key)
+            self._changed(self.local_node)
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Checks the key and the MTU once, and reports any change."""
-        await self.learn_key()
-        interface = interface_with(self.here.data_path_address)
+        await self.refresh_key()
+        interface = interface_with(self.local_node.data_path_address)
         if interface is None:
             return
         peers = sorted(self._peers())
         await self._probe(peers, interface[1])
         known = [size for peer in peers for size in (route_mtu(peer), self._probed.get(peer, 0)) if size]
-        overhead = overhead_bytes(self.here.data_path_address)
+        overhead = overhead_bytes(self.local_node.data_path_address)
         mtu = max(limits.MIN_MTU, min(interface[1], *known, limits.MAX_MTU) - overhead)
-        if mtu != self.here.mtu:
-            log.info("network.mtu", before=self.here.mtu, now=mtu, interface=interface[0])
-            self.here = replace(self.here, mtu=mtu)
-            self._changed(self.here)
+        if mtu != self.local_node.mtu:
+            log.info("network.mtu_changed", before=self.local_node.mtu, now=mtu, interface=interface[0])
+            self.local_node = replace(self.local_node, mtu=mtu)
+            self._changed(self.local_node)
 
     async def _probe(self, peers: list[str], largest: int) -> None:
         """Measures path MTUs. A reduced size is measured twice, to rule out ordinary packet loss."""
@@ -145,14 +145,14 @@ class DataPath:
         if now_s >= self._probe_due_s or largest != self._largest:
             self._probe_due_s, self._largest = now_s + PROBE_S, largest
             fresh = peers
-        asked = fresh[:MAX_PROBED]
-        if not asked:
+        targets = fresh[:MAX_PROBED]
+        if not targets:
             return
-        found = await asyncio.to_thread(probe_packets.path_mtu, asked, largest)
+        found = await asyncio.to_thread(probe_packets.path_mtu, targets, largest)
         narrow = [peer for peer, size in found.items() if size < largest]
         if narrow:
             again = await asyncio.to_thread(probe_packets.path_mtu, narrow, largest)
             found |= {peer: max(found[peer], again.get(peer, 0)) for peer in narrow}
         self._probed = {peer: size for peer, size in self._probed.items() if peer in peers}
         # For a peer that ignores pings, rely on the kernel's routes alone.
-        self._probed |= {peer: found[peer] if found.get(peer, 0) > probe_packets.SMALL_BYTES else 0 for peer in asked}
+        self._probed |= {peer: found[peer] if found.get(peer, 0) > probe_packets.SMALL_BYTES else 0 for peer in targets}

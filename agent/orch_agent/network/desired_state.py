@@ -23,7 +23,7 @@ log = logs.get("network")
 
 
 @dataclass(frozen=True, slots=True)
-class Here:
+class LocalNode:
     """This node's data-path settings."""
 
     #: The node's ID.
@@ -39,37 +39,37 @@ class Here:
     silent: frozenset[str] = frozenset()
 
     @classmethod
-    def on_this_host(cls, node_id: str, data_path_address: str) -> Here:
+    def on_this_host(cls, node_id: str, data_path_address: str) -> LocalNode:
         """Returns the settings for an address, with the MTU derived from its interface."""
-        if not _version(data_path_address):
+        if not _ip_version(data_path_address):
             log.warning(
-                "network.no_overlay", why=f"the data-path address {data_path_address!r} is not a valid IP address"
+                "network.overlay_disabled", why=f"the data-path address {data_path_address!r} is not a valid IP address"
             )
             return cls(node_id)
         return cls(node_id, data_path_address, overlay_mtu(data_path_address))
 
 
-def spans_nodes(network: objects.Network, here: Here) -> bool:
+def spans_nodes(network: objects.Network, local_node: LocalNode) -> bool:
     """Returns whether a network extends to other nodes. An encrypted network never falls back to plain text."""
-    can_carry = bool(here.data_path_address) and (bool(here.key) or not network.spec.encrypted)
+    can_carry = bool(local_node.data_path_address) and (bool(local_node.key) or not network.spec.encrypted)
     return network.spec.driver in {"", "overlay"} and bool(network.vni) and can_carry
 
 
-def network_wanted(network: objects.Network, here: Here) -> protocol.Network | None:
+def desired_network(network: objects.Network, local_node: LocalNode) -> protocol.Network | None:
     """Converts a network for the network process. Returns None if it has no subnet yet."""
     if not network.ipam.pools:
         return None
-    pools = {_version(pool.gateway.split("/")[0]): pool for pool in network.ipam.pools}
+    pools = {_ip_version(pool.gateway.split("/")[0]): pool for pool in network.ipam.pools}
     ipv4, ipv6 = pools.get(4, types.IpamPool()), pools.get(6, types.IpamPool())
-    spans = spans_nodes(network, here)
-    wire = _wire(network)
+    spans = spans_nodes(network, local_node)
+    wire = _direct_attachment(network)
     if wire is not None:
         mtu = network.spec.mtu or limits.MAX_MTU  # The network process caps this at the interface's MTU.
     else:
-        carried = here.mtu - (encryption_bytes(here.data_path_address) if network.spec.encrypted else 0)
+        carried = local_node.mtu - (encryption_bytes(local_node.data_path_address) if network.spec.encrypted else 0)
         # If the path carries less than IPv6 requires, the outer packets are fragmented.
-        least = limits.MIN_IPV6_MTU if ipv6.subnet else limits.MIN_MTU
-        mtu = network.spec.mtu or (max(carried, least) if spans else defaults.NETWORK_MTU)
+        minimum = limits.MIN_IPV6_MTU if ipv6.subnet else limits.MIN_MTU
+        mtu = network.spec.mtu or (max(carried, minimum) if spans else defaults.NETWORK_MTU)
     return protocol.Network(
         id=network.id,
         name=network.spec.annotations.name,
@@ -80,7 +80,7 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
         internal=network.spec.internal,
         mtu=mtu,
         vni=network.vni if spans else 0,
-        underlay=here.data_path_address if spans else "",
+        underlay=local_node.data_path_address if spans else "",
         vxlan_port=network.data_path_port or defaults.DATA_PATH_PORT,
         wire=wire,
         cloud_metadata=allows_cloud_metadata(network.spec),
@@ -89,7 +89,7 @@ def network_wanted(network: objects.Network, here: Here) -> protocol.Network | N
     )
 
 
-def _wire(network: objects.Network) -> DirectSettings | None:
+def _direct_attachment(network: objects.Network) -> DirectSettings | None:
     """Returns how tasks attach directly to a host interface, or None for a routed network."""
     kind, options = network.spec.driver, network.spec.driver_options
     if kind not in DIRECT_DRIVERS:
@@ -98,23 +98,27 @@ def _wire(network: objects.Network) -> DirectSettings | None:
     return DirectSettings(kind, options.get("parent", ""), mode)
 
 
-def _reached(endpoint: dispatcher.TaskEndpoint, here: Here, *, spans: bool) -> bool:
+def _is_reachable(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode, *, spans: bool) -> bool:
     """Returns whether this node can reach a task. Connections to an unreachable endpoint would hang."""
-    return endpoint.node_id == here.node_id or (spans and is_remote(endpoint, here))
+    return endpoint.node_id == local_node.node_id or (spans and is_remote(endpoint, local_node))
 
 
-def is_remote(endpoint: dispatcher.TaskEndpoint, here: Here) -> bool:
+def is_remote(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
     """Returns whether a task runs on another node that this node can reach."""
-    return _is_elsewhere(endpoint.data_path_address, here)
+    return _is_peer_address(endpoint.data_path_address, local_node)
 
 
-def _is_elsewhere(data_path_address: str, here: Here) -> bool:
+def _is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
     """Returns whether an address belongs to another node and is in the same family as this node's."""
-    version = _version(here.data_path_address)
-    return bool(version) and data_path_address != here.data_path_address and _version(data_path_address) == version
+    version = _ip_version(local_node.data_path_address)
+    return (
+        bool(version)
+        and data_path_address != local_node.data_path_address
+        and _ip_version(data_path_address) == version
+    )
 
 
-def _own_names(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
+def _task_aliases(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
     """Returns a task's container name and hostname, omitting any that is not a valid DNS name."""
     names = (endpoint.hostname, endpoint.given_hostname or short_id(endpoint.task_id))
     return tuple(dict.fromkeys(name for name in names if is_name(name)))
@@ -125,47 +129,50 @@ def _addresses(endpoint: dispatcher.TaskEndpoint) -> list[str]:
 
 
 def services_on_networks(
-    service: dispatcher.ServiceEndpoints, here: Here, spanning: Collection[str], wired: Collection[str] = ()
+    service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str], direct: Collection[str] = ()
 ) -> dict[str, protocol.Service]:
     """Returns a service's configuration on each of its networks, by network ID.
 
     Args:
         service: the service as the leader describes it.
-        here: this node.
+        local_node: this node.
         spanning: the IDs of the networks that extend to other nodes.
-        wired: the IDs of the networks whose tasks attach directly to host interfaces.
+        direct: the IDs of the networks whose tasks attach directly to host interfaces.
     """
     return {
-        on.network_id: protocol.Service(
+        attachment.network_id: protocol.Service(
             id=service.service_id,
             name=service.name,
             stack_id=service.stack_id,
-            aliases=tuple(dict.fromkeys(on.aliases)),
-            vip=on.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
-            vip6=on.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",
+            aliases=tuple(dict.fromkeys(attachment.aliases)),
+            vip=attachment.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
+            vip6=attachment.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",
             endpoints=tuple(
                 protocol.Endpoint(
                     task_id=endpoint.task_id,
                     slot=endpoint.slot,
                     address=endpoint.address.split("/")[0],
                     address6=endpoint.address6,
-                    aliases=_own_names(endpoint),
+                    aliases=_task_aliases(endpoint),
                 )
-                for endpoint in on.endpoints
-                if on.network_id in wired or _reached(endpoint, here, spans=on.network_id in spanning)
+                for endpoint in attachment.endpoints
+                if attachment.network_id in direct
+                or _is_reachable(endpoint, local_node, spans=attachment.network_id in spanning)
             ),
             remotes=tuple(
                 protocol.Remote(address, endpoint.data_path_address)
-                for endpoint in (*on.endpoints, *on.silent)
-                if on.network_id in spanning and endpoint.node_id != here.node_id and is_remote(endpoint, here)
+                for endpoint in (*attachment.endpoints, *attachment.silent)
+                if attachment.network_id in spanning
+                and endpoint.node_id != local_node.node_id
+                and is_remote(endpoint, local_node)
                 for address in _addresses(endpoint)
             ),
             peers=tuple(
                 address
                 for address in service.mesh_addresses
-                if on.network_id in spanning
-                and on.network_id == service.ingress_network_id
-                and _is_elsewhere(address, here)
+                if attachment.network_id in spanning
+                and attachment.network_id == service.ingress_network_id
+                and _is_peer_address(address, local_node)
             ),
             ports=tuple(
                 protocol.NamedPort(port.name, PROTOCOLS[port.protocol], port.target_port)
@@ -174,43 +181,45 @@ def services_on_networks(
             ),
             avoided=tuple(
                 address
-                for endpoint in on.endpoints
-                if here.silent and endpoint.data_path_address in here.silent
+                for endpoint in attachment.endpoints
+                if local_node.silent and endpoint.data_path_address in local_node.silent
                 for address in _addresses(endpoint)
             ),
         )
-        for on in service.networks
+        for attachment in service.networks
     }
 
 
 def published_ports(
-    service: dispatcher.ServiceEndpoints, here: Here, spanning: Collection[str]
+    service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str]
 ) -> list[protocol.PublishedPort]:
     """Returns the ports that this node publishes for a service.
 
     Local tasks are preferred, and they see the client's address. Without a local task, an ingress port forwards to
     other nodes and a host-mode port is not published.
     """
-    through = next((on for on in service.networks if on.network_id == service.ingress_network_id), None)
-    if through is None:
+    ingress = next(
+        (attachment for attachment in service.networks if attachment.network_id == service.ingress_network_id), None
+    )
+    if ingress is None:
         return []
     ports = []
     for port in service.ports:
         if port.protocol not in PROTOCOLS or not port.published_port:
             continue
         host_mode = port.mode == types.PUBLISH_MODE_HOST
-        endpoints = [endpoint for endpoint in through.endpoints if endpoint.node_id == here.node_id]
+        endpoints = [endpoint for endpoint in ingress.endpoints if endpoint.node_id == local_node.node_id]
         if host_mode and not endpoints:
             continue
-        spans = through.network_id in spanning
+        spans = ingress.network_id in spanning
         if not endpoints:
-            others = [each for each in through.endpoints if _reached(each, here, spans=spans)]
-            endpoints = [each for each in others if each.data_path_address not in here.silent] or others
+            others = [each for each in ingress.endpoints if _is_reachable(each, local_node, spans=spans)]
+            endpoints = [each for each in others if each.data_path_address not in local_node.silent] or others
         ports.append(
             protocol.PublishedPort(
                 protocol=PROTOCOLS[port.protocol],
                 published=port.published_port,
-                network_id=through.network_id,
+                network_id=ingress.network_id,
                 service_id=service.service_id,
                 target=port.target_port,
                 host_ip=port.host_ip,
@@ -222,7 +231,7 @@ def published_ports(
     return ports
 
 
-def _version(address: str) -> int:
+def _ip_version(address: str) -> int:
     """Returns an address's IP version, or 0 if it is not valid."""
     family, version = (socket.AF_INET6, 6) if ":" in address else (socket.AF_INET, 4)
     try:

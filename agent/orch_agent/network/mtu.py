@@ -38,27 +38,27 @@ def overlay_mtu(address: str) -> int:
 
 def interface_with(address: str) -> tuple[str, int] | None:
     """Returns the name and MTU of the non-loopback interface that has an address, if any."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         if ":" in address:
             name = _interface_with_ipv6(address)
         else:
             packed = socket.inet_aton(address)
             names = (name for _, name in socket.if_nameindex() if name != "lo")
-            name = next((name for name in names if _ask(asking, _SIOCGIFADDR, name)[4:8] == packed), "")
-        return (name, int.from_bytes(_ask(asking, _SIOCGIFMTU, name)[:4], sys.byteorder)) if name else None
+            name = next((name for name in names if _ioctl(sock, _SIOCGIFADDR, name)[4:8] == packed), "")
+        return (name, int.from_bytes(_ioctl(sock, _SIOCGIFMTU, name)[:4], sys.byteorder)) if name else None
 
 
 def _interface_with_ipv6(address: str) -> str:
     """Returns the name of the non-loopback interface that has an IPv6 address, or an empty string."""
-    wanted = socket.inet_pton(socket.AF_INET6, address).hex()
+    packed = socket.inet_pton(socket.AF_INET6, address).hex()
     rows = map(str.split, _IPV6_ADDRESSES.read_text().splitlines() if _IPV6_ADDRESSES.exists() else ())
-    return next((row[-1] for row in rows if row[0] == wanted and row[-1] != "lo"), "")
+    return next((row[-1] for row in rows if row[0] == packed and row[-1] != "lo"), "")
 
 
-def _ask(asking: socket.socket, request: int, name: str) -> bytes:
+def _ioctl(sock: socket.socket, request: int, name: str) -> bytes:
     """Runs an interface ioctl and returns the result, or zeros if it fails."""
     try:
-        answer = fcntl.ioctl(asking, request, _IFREQ.pack(name.encode(), bytes(24)))
+        response = fcntl.ioctl(sock, request, _IFREQ.pack(name.encode(), bytes(24)))
     except OSError:
         return bytes(24)
-    return answer[16:]
+    return response[16:]

@@ -15,28 +15,28 @@ from orch_agent.network import probe_packets
 from orch_model.support import logs
 
 log = logs.get("network")
-ASK_EVERY_S: Final = 1.0
+PING_INTERVAL_S: Final = 1.0
 #: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
-MISSES: Final = 2
+MAX_MISSES: Final = 2
 _TRIES: Final = 3
 #: The maximum number of peers to ping. In a larger cluster the lowest addresses are chosen.
-MAX_ASKED: Final = 256
+MAX_PEERS: Final = 256
 
 
-class Answers:
+class PeerLiveness:
     """Counts the missed replies of peers that have replied before. Performs no I/O."""
 
     def __init__(self) -> None:
         self._missed: Counter[str] = Counter()
 
-    def take(self, asked: Collection[str], answered: Collection[str]) -> frozenset[str]:
+    def record_round(self, targets: Collection[str], answered: Collection[str]) -> frozenset[str]:
         """Records a round of pings and returns the unresponsive peers."""
-        known = {*self._missed, *answered} & set(asked)
+        known = {*self._missed, *answered} & set(targets)
         self._missed = Counter({address: 0 if address in answered else self._missed[address] + 1 for address in known})
-        return frozenset(address for address, misses in self._missed.items() if misses >= MISSES)
+        return frozenset(address for address, misses in self._missed.items() if misses >= MAX_MISSES)
 
 
-class PeerWatch:
+class PeerMonitor:
     """Pings peers periodically.
 
     Args:
@@ -47,23 +47,23 @@ class PeerWatch:
     def __init__(self, peers: Callable[[], Collection[str]], changed: Callable[[frozenset[str]], None]) -> None:
         self._peers = peers
         self._changed = changed
-        self._answers = Answers()
+        self._liveness = PeerLiveness()
         self._silent: frozenset[str] = frozenset()
 
     async def watch(self) -> None:
         """Runs until cancelled."""
         while True:
-            await asyncio.sleep(ASK_EVERY_S)
-            asked = sorted(self._peers())[:MAX_ASKED]
-            if not asked and not self._silent:
+            await asyncio.sleep(PING_INTERVAL_S)
+            targets = sorted(self._peers())[:MAX_PEERS]
+            if not targets and not self._silent:
                 continue
-            silent = self._answers.take(asked, await asyncio.to_thread(_ask, asked))
+            silent = self._liveness.record_round(targets, await asyncio.to_thread(_ping, targets))
             if silent != self._silent:
-                log.info("network.silent_nodes", before=sorted(self._silent), now=sorted(silent))
+                log.info("network.unresponsive_peers_changed", before=sorted(self._silent), now=sorted(silent))
                 self._silent = silent
                 self._changed(silent)
 
 
-def _ask(addresses: Collection[str]) -> set[str]:
-    questions = [probe_packets.Packet(address, probe_packets.SMALL_BYTES) for address in addresses]
-    return {packet.address for packet in probe_packets.ping(questions, tries=_TRIES)}
+def _ping(addresses: Collection[str]) -> set[str]:
+    packets = [probe_packets.Packet(address, probe_packets.SMALL_BYTES) for address in addresses]
+    return {packet.address for packet in probe_packets.ping(packets, tries=_TRIES)}

@@ -29,7 +29,7 @@ def addresses_at(host_ip: str) -> list[str]:
     try:
         return addresses_by_link().get(host_ip, [])
     except KernelError as error:
-        log.warning("network.no_addresses", interface=host_ip, why=str(error))
+        log.warning("network.addresses_unreadable", interface=host_ip, why=str(error))
         return []
 
 
@@ -43,17 +43,17 @@ async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> l
     Raises:
         LinkLost, LinkRefused: the request failed.
     """
-    wanted = [(port, address) for port in ports for address in addresses_at(port.host_ip)[:1] or [NO_ADDRESS]]
-    if not wanted:
+    candidates = [(port, address) for port in ports for address in addresses_at(port.host_ip)[:1] or [NO_ADDRESS]]
+    if not candidates:
         return []
     keys = [
         {"host_ip": address, "protocol": PROTOCOLS.get(port.protocol, "tcp"), "published": port.published_port}
-        for port, address in wanted
+        for port, address in candidates
     ]
-    answer = await network.call(protocol.OP_PORTS_TRY, {"ports": keys}, repeat=True)
+    response = await network.call(protocol.OP_PORTS_TRY, {"ports": keys}, retry=True)
     return [
         calls.PortTrial(port=port, holder=holder or "", lacks_address=holder is None)
-        for (port, _), holder in zip(wanted, answer["holders"], strict=True)
+        for (port, _), holder in zip(candidates, response["holders"], strict=True)
     ]
 
 

@@ -29,7 +29,25 @@ _IP_HEADER, _ICMP_HEADER, _UDP_HEADER = 20, 8, 8
 _ECHO: Final = struct.Struct(">BBHHH")
 _KEY: Final = struct.Struct(">8sH")
 #: Common MTUs to try if the largest size fails: tunnels, PPPoE and jumbo frames.
-_LADDER: Final = (576, 1024, 1280, 1340, 1380, 1400, 1420, 1440, 1450, 1460, 1472, 1480, 1492, 1500, 4000, 8000, 9000)
+_COMMON_MTUS: Final = (
+    576,
+    1024,
+    1280,
+    1340,
+    1380,
+    1400,
+    1420,
+    1440,
+    1450,
+    1460,
+    1472,
+    1480,
+    1492,
+    1500,
+    4000,
+    8000,
+    9000,
+)
 #: Many interfaces accept this much more than their MTU.
 _VLAN_TAG_BYTES: Final = 4
 #: The number of sizes to try between the largest common MTU that works and the next one.
@@ -37,7 +55,7 @@ _STEPS: Final = 16
 SMALL_BYTES: Final = 96
 STREAM_BYTES: Final = 64 * 1024
 _STREAM_TIMEOUT_S: Final = 1.0
-_STREAMS_AT_ONCE: Final = 64
+_MAX_CONCURRENT_STREAMS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,13 +167,13 @@ def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
         addresses: the hosts to probe.
         largest_bytes: the local interface's MTU, including the IP header.
     """
-    every = list(addresses)
-    first = ping([Packet(address, size) for address in every for size in (SMALL_BYTES, largest_bytes)])
+    targets = list(addresses)
+    first = ping([Packet(address, size) for address in targets for size in (SMALL_BYTES, largest_bytes)])
     found = {packet.address: SMALL_BYTES for packet in first}
     found |= {packet.address: packet.size_bytes for packet in first if packet.size_bytes == largest_bytes}
     narrow = [address for address, size in found.items() if size < largest_bytes]
     if narrow:
-        sizes = [size for size in _LADDER if size < largest_bytes]
+        sizes = [size for size in _COMMON_MTUS if size < largest_bytes]
         bounds = [*sizes, largest_bytes]
         for packet in ping([Packet(address, size) for address in narrow for size in sizes], tries=2):
             found[packet.address] = max(found[packet.address], packet.size_bytes)
@@ -194,7 +212,7 @@ def streams(addresses: Collection[str], port: int) -> set[str]:
     """Returns the addresses that accept ``STREAM_BYTES`` over TCP and reply with the correct checksum."""
     if not addresses:
         return set()
-    with ThreadPoolExecutor(min(len(addresses), _STREAMS_AT_ONCE)) as threads:
+    with ThreadPoolExecutor(min(len(addresses), _MAX_CONCURRENT_STREAMS)) as threads:
         return set(compress(addresses, threads.map(lambda address: _stream(address, port), addresses)))
 
 
@@ -219,7 +237,7 @@ def resolve(server: str, name: str) -> tuple[int, int] | None:
             with contextlib.suppress(OSError):
                 sock.connect((server, 53))
                 sock.send(query)
-                answer = sock.recv(65_535)
-                if dns.answers_query(answer, number, question):
-                    return dns.rcode_of(answer), int.from_bytes(answer[6:8], "big")
+                response = sock.recv(65_535)
+                if dns.answers_query(response, number, question):
+                    return dns.rcode_of(response), int.from_bytes(response[6:8], "big")
     return None

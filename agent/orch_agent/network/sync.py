@@ -12,13 +12,13 @@ import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from orch_agent.assignments import Delta, Holdings
+from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.image_jobs import step_containers
 from orch_agent.network.desired_state import (
-    Here,
+    LocalNode,
+    desired_network,
     is_remote,
-    network_wanted,
     published_ports,
     services_on_networks,
     spans_nodes,
@@ -35,10 +35,10 @@ from orch_proto import types_pb2 as types
 
 #: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service,
 #: and each update lists all endpoints. The first change after a quiet period is sent immediately.
-TELL_INTERVAL_S = 0.02
+SEND_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
 #: The interval between address checks for interfaces that have published ports.
-LOOK_S = 5.0
+POLL_INTERVAL_S = 5.0
 log = logs.get("network")
 _PortKey = tuple[str, str, int]
 
@@ -48,21 +48,21 @@ class NetworkSync:
 
     Args:
         link: the connection to the network process.
-        here: this node.
+        local_node: this node.
         alive: returns the IDs of the tasks that still need their network.
         forwarded: whether another process forwards connections from the host. Ports are then published on all of the
             node's addresses, and `published` returns the requested host addresses.
     """
 
     def __init__(
-        self, link: PacketLink, here: Here, alive: Callable[[], Collection[str]], *, forwarded: bool = False
+        self, link: PacketLink, local_node: LocalNode, alive: Callable[[], Collection[str]], *, forwarded: bool = False
     ) -> None:
         self._link = link
         self._forwarded = forwarded
-        self._here = here
+        self._local_node = local_node
         self._alive = alive
-        self._held = Holdings()
-        self._assigned = False
+        self._assigned_objects = AssignedObjects()
+        self._has_assignments = False
         #: False under a leader of an older version, which does not send the cluster's subnets.
         self._knows_subnets = False
         self._ports_closed = False
@@ -70,13 +70,13 @@ class NetworkSync:
         #: Whether a request was refused since the complete state was last sent.
         self._was_refused = False
         self._dirty_services: set[str] = set()
-        self._told_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
-        self._told_keys: dict[str, bytes] | None = None
+        self._sent_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
+        self._sent_keys: dict[str, bytes] | None = None
         #: For each service, the networks on which it was last configured. It may have left some since.
-        self._told_on: dict[str, set[str]] = {}
+        self._sent_networks: dict[str, set[str]] = {}
         self._wake = asyncio.Event()
         #: Held while services are being sent. A service removed during that time may be sent once more.
-        self._telling = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         #: The latest assignment set that the leader wants confirmed, and the latest one that has been applied.
         self._to_confirm = ""
         self._confirmed = ""
@@ -91,80 +91,88 @@ class NetworkSync:
         Raises:
             LinkLost: the link broke again. This method is called again after the next connection.
         """
-        if self._assigned:
-            async with self._telling:
+        if self._has_assignments:
+            async with self._send_lock:
                 self._all_dirty = True
                 # Tasks attach as soon as this returns, so networks that were assigned meanwhile must exist too.
                 while self._all_dirty:
-                    await self._tell_everything()
+                    await self._send_full_state()
 
-    async def _tell_everything(self) -> None:
+    async def _send_full_state(self) -> None:
         self._all_dirty = self._was_refused = False
         self._dirty_services.clear()
-        held = self._held
-        self._told_keys = None
-        await self._tell_keys()
+        assigned = self._assigned_objects
+        self._sent_keys = None
+        await self._send_keys()
         if self._knows_subnets:
-            await self._tell(protocol.OP_SUBNETS_SET, subnets=self._held.cluster_subnets)
-        wanted = {network.id: network for network in map(self._wanted, held.networks.values()) if network is not None}
-        for network in wanted.values():
-            await self._tell(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
-        by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in wanted}
-        self._told_on = {service.service_id: _networks_of(service) for service in held.services.values()}
-        for service in held.services.values():
+            await self._send(protocol.OP_SUBNETS_SET, subnets=self._assigned_objects.cluster_subnets)
+        desired = {
+            network.id: network
+            for network in map(self._desired_network, assigned.networks.values())
+            if network is not None
+        }
+        for network in desired.values():
+            await self._send(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
+        by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in desired}
+        self._sent_networks = {service.service_id: _network_ids(service) for service in assigned.services.values()}
+        for service in assigned.services.values():
             for network_id, known in self._on_networks(service).items():
                 if network_id in by_network:
                     by_network[network_id].append(protocol.to_json(known))
         for network_id, services in by_network.items():
-            await self._tell_services(network_id, services)
+            await self._send_services(network_id, services)
         # Update ports first: a network cannot be removed while a port refers to it.
-        self._told_ports = self._wanted_ports()
-        present = await self._tell(protocol.OP_STATUS)
+        self._sent_ports = self._desired_ports()
+        present = await self._send(protocol.OP_STATUS)
         # Ports are set in one request, so a refused network must not keep all other ports closed.
-        there = present.get("networks", wanted)
-        told = (port for ports in self._told_ports.values() for port in ports.values() if port.network_id in there)
-        await self._set_ports([protocol.to_json(self._as_told(port)) for port in told])
+        existing = present.get("networks", desired)
+        sent = (port for ports in self._sent_ports.values() for port in ports.values() if port.network_id in existing)
+        await self._set_ports([protocol.to_json(self._effective_port(port)) for port in sent])
         # The leader may have reassigned the address of a finished task.
-        not_ended = {task_id for task_id, task in held.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE}
+        not_ended = {
+            task_id for task_id, task in assigned.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE
+        }
         alive = {*self._alive(), *filter(step_containers.is_in_use, present.get("networks", ()))}
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
-            await self._tell(protocol.OP_DETACH, task_id=task_id)
+            await self._send(protocol.OP_DETACH, task_id=task_id)
         # The temporary network of an examination or a build has the same ID as its task.
-        for network_id in set(present.get("networks", ())) - self._held.networks.keys() - {*alive, *self._alive()}:
-            await self._tell(protocol.OP_NETWORK_REMOVE, id=network_id)
+        for network_id in (
+            set(present.get("networks", ())) - self._assigned_objects.networks.keys() - {*alive, *self._alive()}
+        ):
+            await self._send(protocol.OP_NETWORK_REMOVE, id=network_id)
 
-    async def _tell_keys(self) -> None:
+    async def _send_keys(self) -> None:
         """Sends the peers' encryption keys. They must arrive before the routes that need them."""
-        wanted = {
+        desired = {
             each.data_path_address: each.key
-            for service in self._held.services.values()
+            for service in self._assigned_objects.services.values()
             for each in service.data_path_keys
-            if each.data_path_address != self._here.data_path_address
+            if each.data_path_address != self._local_node.data_path_address
         }
-        if self._here.key and wanted != self._told_keys:
-            self._told_keys = wanted
-            keys = [protocol.to_json(protocol.NodeKey(node, key.hex())) for node, key in sorted(wanted.items())]
-            await self._tell(protocol.OP_KEYS_SET, keys=keys)
+        if self._local_node.key and desired != self._sent_keys:
+            self._sent_keys = desired
+            keys = [protocol.to_json(protocol.NodeKey(node, key.hex())) for node, key in sorted(desired.items())]
+            await self._send(protocol.OP_KEYS_SET, keys=keys)
 
-    async def _tell_services(self, network_id: str, services: list[JsonObject]) -> None:
+    async def _send_services(self, network_id: str, services: list[JsonObject]) -> None:
         """Replaces all services of a network, in one request if possible."""
-        if await self._try_at_once(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
+        if await self._try_bulk(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
             return
         ids = [service["id"] for service in services]
-        await self._tell(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
+        await self._send(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
         for service in services:
-            await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
+            await self._send(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
 
     async def _set_ports(self, ports: list[JsonObject]) -> None:
         """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
-        if await self._try_at_once(protocol.OP_PORTS_SET, ports=ports):
+        if await self._try_bulk(protocol.OP_PORTS_SET, ports=ports):
             return
         keys = [{name: port[name] for name in ("host_ip", "protocol", "published")} for port in ports]
-        await self._tell(protocol.OP_PORTS_KEEP, ports=keys)
+        await self._send(protocol.OP_PORTS_KEEP, ports=keys)
         for port in ports:
-            await self._tell(protocol.OP_PORT_PATCH, port=port)
+            await self._send(protocol.OP_PORT_PATCH, port=port)
 
-    async def _try_at_once(self, operation: str, **fields: object) -> bool:
+    async def _try_bulk(self, operation: str, **fields: object) -> bool:
         """Sends a whole list. Returns False if it is too large for a packet, or if one of its items is refused."""
         try:
             await self._link.call_now(operation, fields)
@@ -172,69 +180,79 @@ class NetworkSync:
             return False
         return True
 
-    def _wanted(self, network: objects.Network) -> protocol.Network | None:
-        return network_wanted(network, self._here)
+    def _desired_network(self, network: objects.Network) -> protocol.Network | None:
+        return desired_network(network, self._local_node)
 
     def _spanning(self) -> set[str]:
-        return {network.id for network in self._held.networks.values() if spans_nodes(network, self._here)}
+        return {
+            network.id for network in self._assigned_objects.networks.values() if spans_nodes(network, self._local_node)
+        }
 
     def peers(self) -> set[str]:
         """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
         endpoints = (
             endpoint
-            for service in self._held.services.values()
-            for on in service.networks
-            for endpoint in (*on.endpoints, *on.silent)
+            for service in self._assigned_objects.services.values()
+            for attachment in service.networks
+            for endpoint in (*attachment.endpoints, *attachment.silent)
         )
-        return {endpoint.data_path_address for endpoint in endpoints if is_remote(endpoint, self._here)}
+        return {endpoint.data_path_address for endpoint in endpoints if is_remote(endpoint, self._local_node)}
 
-    def move(self, here: Here) -> None:
+    def set_local_node(self, local_node: LocalNode) -> None:
         """Applies new data-path settings to all networks and their running tasks."""
-        self._here = replace(here, silent=self._here.silent)
+        self._local_node = replace(local_node, silent=self._local_node.silent)
         self._resend_everything()
 
-    def avoid(self, silent: frozenset[str]) -> None:
+    def set_unresponsive_peers(self, silent: frozenset[str]) -> None:
         """Updates the set of unresponsive nodes and rebalances the affected services."""
-        changed = silent ^ self._here.silent
-        self._here = replace(self._here, silent=silent)
+        changed = silent ^ self._local_node.silent
+        self._local_node = replace(self._local_node, silent=silent)
         self._dirty_services |= {
             service_id
-            for service_id, service in self._held.services.items()
-            if any(endpoint.data_path_address in changed for on in service.networks for endpoint in on.endpoints)
+            for service_id, service in self._assigned_objects.services.items()
+            if any(
+                endpoint.data_path_address in changed
+                for attachment in service.networks
+                for endpoint in attachment.endpoints
+            )
         }
         self._wake.set()
 
     def _on_networks(self, service: dispatcher.ServiceEndpoints) -> dict[str, protocol.Service]:
-        wired = {network.id for network in self._held.networks.values() if network.spec.driver in DIRECT_DRIVERS}
-        return services_on_networks(service, self._here, self._spanning(), wired)
+        direct = {
+            network.id for network in self._assigned_objects.networks.values() if network.spec.driver in DIRECT_DRIVERS
+        }
+        return services_on_networks(service, self._local_node, self._spanning(), direct)
 
-    def apply(self, held: Holdings, delta: Delta, *, confirm: str = "") -> list[asyncio.Task[JsonObject]]:
+    def apply(
+        self, assigned: AssignedObjects, delta: AssignmentDelta, *, confirm: str = ""
+    ) -> list[asyncio.Task[JsonObject]]:
         """Applies changed assignments. Network requests are scheduled immediately, ahead of any task's attachment.
 
         Args:
-            held: all assigned objects.
+            assigned: all assigned objects.
             delta: the changes.
             confirm: the value that `applied` returns once the changes have taken effect. Empty for no confirmation.
 
         Returns:
             The requests in flight, which the caller must await.
         """
-        self._held = held
-        self._assigned = True
+        self._assigned_objects = assigned
+        self._has_assignments = True
         self._to_confirm = confirm or self._to_confirm
-        self._all_dirty |= delta.complete or (self._telling.locked() and bool(delta.services_removed))
+        self._all_dirty |= delta.complete or (self._send_lock.locked() and bool(delta.services_removed))
         # A service may arrive before its network, or before the subnet that was added for its tasks.
         self._all_dirty |= self._was_refused and bool(delta.networks)
         if delta.networks:
             self._dirty_services.update(
-                key for key, each in held.services.items() if _networks_of(each) & delta.networks
+                key for key, each in assigned.services.items() if _network_ids(each) & delta.networks
             )
         requests = []
         if delta.subnets_changed:
             self._knows_subnets = True
-            requests.append(self._start(protocol.OP_SUBNETS_SET, {"subnets": held.cluster_subnets}))
+            requests.append(self._start(protocol.OP_SUBNETS_SET, {"subnets": assigned.cluster_subnets}))
         for network_id in delta.networks:
-            network = self._wanted(held.networks[network_id])
+            network = self._desired_network(assigned.networks[network_id])
             if network is not None:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
         self._dirty_services |= delta.services
@@ -243,17 +261,19 @@ class NetworkSync:
             requests.extend(self._start(*request) for request in self._port_requests(service_id))
             requests.extend(
                 self._start(protocol.OP_SERVICE_REMOVE, {"network_id": network_id, "service_id": service_id})
-                for network_id in _networks_of(old) | self._told_on.pop(service_id, set())
-                if network_id in held.networks
+                for network_id in _network_ids(old) | self._sent_networks.pop(service_id, set())
+                if network_id in assigned.networks
             )
-        for service_id, ports in list(self._told_ports.items()):
+        for service_id, ports in list(self._sent_ports.items()):
             if any(port.network_id in delta.networks_removed for port in ports.values()):
                 requests.extend(self._start(*request) for request in self._port_requests(service_id))
         # A removed network is kept while services publish ports through it. Once they are gone, it can go too.
-        kept_for_ports = {on.network_id for old in delta.services_removed.values() for on in old.networks}
+        kept_for_ports = {
+            attachment.network_id for old in delta.services_removed.values() for attachment in old.networks
+        }
         requests.extend(
             self._start(protocol.OP_NETWORK_REMOVE, {"id": network_id})
-            for network_id in {*delta.networks_removed, *(kept_for_ports - held.networks.keys())}
+            for network_id in {*delta.networks_removed, *(kept_for_ports - assigned.networks.keys())}
         )
         self._wake.set()
         return requests
@@ -265,7 +285,7 @@ class NetworkSync:
             self._wake.clear()
             confirm, self._to_confirm = self._to_confirm, ""
             try:
-                async with self._telling:
+                async with self._send_lock:
                     await self._flush()
                 if confirm:
                     # UDP flows stick to a task after it leaves the load balancer. It must not stop until they move.
@@ -275,7 +295,7 @@ class NetworkSync:
             if confirm:
                 self._confirmed = confirm
                 self._has_confirmed.set()
-            await asyncio.sleep(TELL_INTERVAL_S)
+            await asyncio.sleep(SEND_INTERVAL_S)
 
     async def reconcile(self) -> None:
         """Sends the complete state periodically, until cancelled.
@@ -288,14 +308,14 @@ class NetworkSync:
             self._resend_everything()
 
     def _resend_everything(self) -> None:
-        self._all_dirty = self._assigned
+        self._all_dirty = self._has_assignments
         self._wake.set()
 
     async def _settle_flows(self) -> None:
         """Waits until no flow uses a removed backend. The network process waits for their final replies."""
         settled = False
         while not settled:
-            settled = (await self._tell(protocol.OP_FLOWS_SETTLE)).get("settled") is not False
+            settled = (await self._send(protocol.OP_FLOWS_SETTLE)).get("settled") is not False
             if not settled:
                 await asyncio.sleep(_SETTLE_INTERVAL_S)
 
@@ -307,97 +327,97 @@ class NetworkSync:
 
     async def _flush(self) -> None:
         if self._all_dirty:
-            await self._tell_everything()
+            await self._send_full_state()
             return
-        await self._tell_keys()
+        await self._send_keys()
         dirty, self._dirty_services = self._dirty_services, set()
         for service_id in dirty:
-            service = self._held.services.get(service_id)
+            service = self._assigned_objects.services.get(service_id)
             if service is None:
                 continue
             for network_id, known in self._on_networks(service).items():
-                if network_id in self._held.networks:
-                    await self._tell(protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known))
+                if network_id in self._assigned_objects.networks:
+                    await self._send(protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known))
             for operation, fields in self._port_requests(service_id):
-                await self._tell(operation, **fields)
-            left = self._told_on.get(service_id, set()) - _networks_of(service)
-            self._told_on[service_id] = _networks_of(service)
-            for network_id in left & self._held.networks.keys():
-                await self._tell(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
+                await self._send(operation, **fields)
+            left = self._sent_networks.get(service_id, set()) - _network_ids(service)
+            self._sent_networks[service_id] = _network_ids(service)
+            for network_id in left & self._assigned_objects.networks.keys():
+                await self._send(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
 
     def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
         """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
-        told = self._told_ports.pop(service_id, {})
-        wanted = self._ports_of(service_id)
+        sent = self._sent_ports.pop(service_id, {})
+        desired = self._service_ports(service_id)
         # Several host addresses may map to a single forwarded port.
-        still = {self._as_told(port).key for port in wanted.values()}
+        remaining = {self._effective_port(port).key for port in desired.values()}
         requests: list[tuple[str, JsonObject]] = [
             (
                 protocol.OP_PORT_REMOVE,
-                {"host_ip": self._as_told(port).host_ip, "protocol": port.protocol, "published": port.published},
+                {"host_ip": self._effective_port(port).host_ip, "protocol": port.protocol, "published": port.published},
             )
-            for port in told.values()
-            if self._as_told(port).key not in still
+            for port in sent.values()
+            if self._effective_port(port).key not in remaining
         ]
         requests += [
-            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._as_told(port))})
-            for key, port in wanted.items()
-            if told.get(key) != port
+            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._effective_port(port))})
+            for key, port in desired.items()
+            if sent.get(key) != port
         ]
-        if wanted:
-            self._told_ports[service_id] = wanted
+        if desired:
+            self._sent_ports[service_id] = desired
         return requests
 
-    def _wanted_ports(self) -> dict[str, dict[_PortKey, protocol.PublishedPort]]:
-        wanted = {service_id: self._ports_of(service_id) for service_id in self._held.services}
-        return {service_id: ports for service_id, ports in wanted.items() if ports}
+    def _desired_ports(self) -> dict[str, dict[_PortKey, protocol.PublishedPort]]:
+        desired = {service_id: self._service_ports(service_id) for service_id in self._assigned_objects.services}
+        return {service_id: ports for service_id, ports in desired.items() if ports}
 
-    def _ports_of(self, service_id: str) -> dict[_PortKey, protocol.PublishedPort]:
+    def _service_ports(self, service_id: str) -> dict[_PortKey, protocol.PublishedPort]:
         """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
-        service = self._held.services.get(service_id)
-        if self._ports_closed or service is None or service.ingress_network_id not in self._held.networks:
+        service = self._assigned_objects.services.get(service_id)
+        if self._ports_closed or service is None or service.ingress_network_id not in self._assigned_objects.networks:
             return {}
-        ports = published_ports(service, self._here, self._spanning())
+        ports = published_ports(service, self._local_node, self._spanning())
         at_addresses = (replace(port, host_ip=each) for port in ports for each in addresses_at(port.host_ip))
         return {port.key: port for port in at_addresses}
 
     async def follow_interfaces(self) -> None:
         """Republishes ports that are bound to an interface whenever its addresses change. Runs until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            for service_id, service in self._held.services.items():
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for service_id, service in self._assigned_objects.services.items():
                 if any(is_interface_name(port.host_ip) for port in service.ports) and (
-                    self._ports_of(service_id) != self._told_ports.get(service_id, {})
+                    self._service_ports(service_id) != self._sent_ports.get(service_id, {})
                 ):
                     self._dirty_services.add(service_id)
                     self._wake.set()
 
-    def _as_told(self, port: protocol.PublishedPort) -> protocol.PublishedPort:
+    def _effective_port(self, port: protocol.PublishedPort) -> protocol.PublishedPort:
         return replace(port, host_ip="") if self._forwarded else port
 
     def close_ports(self) -> None:
         """Refuses new connections at all published ports from now on. Established connections continue."""
         self._ports_closed = True
-        self._dirty_services |= self._told_ports.keys()
+        self._dirty_services |= self._sent_ports.keys()
         self._wake.set()
 
     def published(self) -> list[protocol.PublishedPort]:
         """Returns the ports sent to the network process, with the host addresses that were originally requested."""
-        return [port for ports in self._told_ports.values() for port in ports.values()]
+        return [port for ports in self._sent_ports.values() for port in ports.values()]
 
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
-        return asyncio.get_running_loop().create_task(self._send_at_once(operation, fields))
+        return asyncio.get_running_loop().create_task(self._send_if_connected(operation, fields))
 
-    async def _send_at_once(self, operation: str, fields: JsonObject) -> JsonObject:
+    async def _send_if_connected(self, operation: str, fields: JsonObject) -> JsonObject:
         """Sends a request only if connected. A queued request would undo the newer state sent on reconnecting."""
         if not self._link.connected:
             self._resend_everything()
             return {}
-        if self._telling.locked():
+        if self._send_lock.locked():
             self._resend_everything()  # Newer state may have overtaken this request.
         return await self._link.call(operation, fields)
 
-    async def _tell(self, operation: str, **fields: object) -> JsonObject:
+    async def _send(self, operation: str, **fields: object) -> JsonObject:
         """Sends a request. A refusal is logged and does not prevent later requests."""
         try:
             return await self._link.call_now(operation, fields)
@@ -407,5 +427,5 @@ class NetworkSync:
             return {}
 
 
-def _networks_of(service: dispatcher.ServiceEndpoints) -> set[str]:
-    return {on.network_id for on in service.networks}
+def _network_ids(service: dispatcher.ServiceEndpoints) -> set[str]:
+    return {attachment.network_id for attachment in service.networks}

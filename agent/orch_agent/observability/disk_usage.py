@@ -37,10 +37,10 @@ def disk_usage(
     stored = images.list()
     by_image = {image.id: image.chain_ids for image in stored}
     needed = {chain for image_id in images_in_use for chain in by_image.get(image_id, ())}
-    of_images = {chain for chains in by_image.values() for chain in chains}
-    sizes = {chain: layer.size_bytes for chain in of_images if (layer := images.layers.get(chain))}
-    containers = {folder.name: files.tree_bytes(folder) for folder in snapshots.folders()}
-    of_volumes = {volume.name: files.tree_bytes(Path(volume.path)) for volume in volumes.list()}
+    image_chains = {chain for chains in by_image.values() for chain in chains}
+    sizes = {chain: layer.size_bytes for chain in image_chains if (layer := images.layers.get(chain))}
+    containers = {directory.name: files.tree_bytes(directory) for directory in snapshots.folders()}
+    volume_sizes = {volume.name: files.tree_bytes(Path(volume.path)) for volume in volumes.list()}
     parts = [_file_bytes(path) for path in _entries(images.root / "downloads")]
     cache = BuildCache(images).usage()
     image_bytes = sum(sizes.values())
@@ -52,8 +52,8 @@ def disk_usage(
             size_bytes=image_bytes,
             reclaimable_bytes=image_bytes - sum(sizes.get(chain, 0) for chain in needed),
         ),
-        _of("Containers", containers, running),
-        _of("Local Volumes", of_volumes, volumes_in_use),
+        _summarise("Containers", containers, running),
+        _summarise("Local Volumes", volume_sizes, volumes_in_use),
         calls.DiskUsage(
             kind="Build Cache",
             total=cache.total,
@@ -65,7 +65,7 @@ def disk_usage(
     ]
 
 
-def _of(kind: str, sizes: dict[str, int], active: Collection[str]) -> calls.DiskUsage:
+def _summarise(kind: str, sizes: dict[str, int], active: Collection[str]) -> calls.DiskUsage:
     return calls.DiskUsage(
         kind=kind,
         total=len(sizes),
@@ -75,8 +75,8 @@ def _of(kind: str, sizes: dict[str, int], active: Collection[str]) -> calls.Disk
     )
 
 
-def _entries(folder: Path) -> Iterable[Path]:
-    return folder.iterdir() if folder.exists() else ()
+def _entries(directory: Path) -> Iterable[Path]:
+    return directory.iterdir() if directory.exists() else ()
 
 
 def _file_bytes(path: Path) -> int:

@@ -11,7 +11,7 @@ from orch_proto.node_pb2 import LogLine
 _CHUNK_LINES: Final = 500
 
 
-async def in_order(streams: Sequence[AsyncIterator[list[LogLine]]]) -> AsyncIterator[list[LogLine]]:
+async def merge_by_time(streams: Sequence[AsyncIterator[list[LogLine]]]) -> AsyncIterator[list[LogLine]]:
     """Yields the lines of all streams, oldest first. Buffers one chunk per stream."""
     heads: list[tuple[int, int, int, list[LogLine]]] = []
 

@@ -77,7 +77,7 @@ class LogReader:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._handle: BinaryIO | None = None
-        self._rest = b""
+        self._partial_line = b""
         self._bytes_read = 0
 
     def read_existing(self) -> Iterator[LogEntry]:
@@ -98,40 +98,40 @@ class LogReader:
     def read(self) -> list[LogEntry] | None:
         """Returns the next records (up to about 1 MiB), or None if no more are available yet."""
         while True:
-            data = self._read_on()
+            data = self._read_chunk()
             if not data:
-                newer = self._newer()
+                newer = self._open_next_file()
                 if newer is None:
-                    self._begin_again_if_emptied()
+                    self._rewind_if_truncated()
                     return None
                 # A rotated file is no longer written to, so one more read reaches its true end.
-                data = self._read_on()
+                data = self._read_chunk()
                 if data:
                     newer.close()
                 else:
                     self.close()
-                    self._handle, self._rest = newer, b""
+                    self._handle, self._partial_line = newer, b""
                     continue
             self._bytes_read += len(data)
-            lines = (self._rest + data).split(b"\n")
-            self._rest = lines.pop()
+            lines = (self._partial_line + data).split(b"\n")
+            self._partial_line = lines.pop()
             records = [record for record in map(parse_record, lines) if record is not None]
             if len(records) < len(lines):
                 report_damage(self._path, "unreadable log lines are skipped")
             return records
 
-    def _read_on(self) -> bytes:
+    def _read_chunk(self) -> bytes:
         return self._handle.read(READ_BYTES) if self._handle is not None else b""
 
-    def _newer(self) -> BinaryIO | None:
+    def _open_next_file(self) -> BinaryIO | None:
         """Opens the file after the current one, or the oldest file if the current one was deleted."""
-        own = _identity(os.fstat(self._handle.fileno())) if self._handle is not None else None
+        current = _identity(os.fstat(self._handle.fileno())) if self._handle is not None else None
         files = {}
         for file in log_files(self._path):
             with suppress(FileNotFoundError):  # Not created yet, or being renamed.
                 files[_identity(file.stat())] = file
         identities = list(files)
-        position = identities.index(own) + 1 if own in files else 0
+        position = identities.index(current) + 1 if current in files else 0
         if position == len(identities):
             return None
         try:
@@ -143,11 +143,11 @@ class LogReader:
             return None
         return found
 
-    def _begin_again_if_emptied(self) -> None:
+    def _rewind_if_truncated(self) -> None:
         """Rewinds after truncation. A log that is limited to one file is truncated when it is full."""
         if self._handle is not None and os.fstat(self._handle.fileno()).st_size < self._handle.tell():
             self._handle.seek(0)
-            self._rest = b""
+            self._partial_line = b""
 
 
 def _identity(status: os.stat_result) -> tuple[int, int]:
@@ -179,17 +179,17 @@ class LineJoiner:
         yield from unfinished.values()
 
 
-def wanted_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[LogEntry]:
+def matching_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[LogEntry]:
     """Yields the existing lines that match the options."""
     joiner = LineJoiner()
     lines = chain(joiner.join(reader.read_existing()), joiner.flush())
-    wanted = (record for record in lines if _wanted(record, options))
-    yield from wanted if options.tail_lines < 0 else _last_lines(wanted, options.tail_lines)
+    matching = (record for record in lines if _matches(record, options))
+    yield from matching if options.tail_lines < 0 else _last_lines(matching, options.tail_lines)
 
 
 def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
     """Yields the records of the last ``count`` lines, up to `LOG_TAIL_BYTES`. A split line counts once."""
-    kept: deque[tuple[int, LogEntry]] = deque()  # (line number, record)
+    tail: deque[tuple[int, LogEntry]] = deque()  # (line number, record)
     unfinished: dict[str, int] = {}
     lines = size_bytes = last_omitted = 0
     for record in records:
@@ -197,16 +197,16 @@ def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
             number = lines = lines + 1
         if not record.line.endswith(b"\n"):
             unfinished[record.stream] = number
-        kept.append((number, record))
+        tail.append((number, record))
         size_bytes += len(record.line) + _RECORD_OVERHEAD_BYTES
-        while kept and (kept[0][0] <= lines - count or size_bytes > defaults.LOG_TAIL_BYTES):
-            number, oldest = kept.popleft()
+        while tail and (tail[0][0] <= lines - count or size_bytes > defaults.LOG_TAIL_BYTES):
+            number, oldest = tail.popleft()
             size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
             last_omitted = max(last_omitted, number)
-    if kept and last_omitted > max(0, lines - count):
+    if tail and last_omitted > max(0, lines - count):
         note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
-        yield LogEntry(kept[0][1].timestamp_unix_ns, "orch", note)
-    yield from (record for number, record in sorted(kept, key=lambda pair: pair[0]) if number > lines - count)
+        yield LogEntry(tail[0][1].timestamp_unix_ns, "orch", note)
+    yield from (record for number, record in sorted(tail, key=lambda pair: pair[0]) if number > lines - count)
 
 
 def _next_chunk(records: Iterator[LogEntry]) -> list[LogEntry]:
@@ -219,7 +219,7 @@ def _next_chunk(records: Iterator[LogEntry]) -> list[LogEntry]:
     return chunk
 
 
-def _wanted(record: LogEntry, options: node_calls.LogsOptions) -> bool:
+def _matches(record: LogEntry, options: node_calls.LogsOptions) -> bool:
     if options.since_unix_ms and record.timestamp_unix_ns < options.since_unix_ms * 1_000_000:
         return False
     if options.until_unix_ms and record.timestamp_unix_ns >= options.until_unix_ms * 1_000_000:
@@ -230,35 +230,37 @@ def _wanted(record: LogEntry, options: node_calls.LogsOptions) -> bool:
 
 
 async def stream_records(
-    path: Path, options: node_calls.LogsOptions, is_over: asyncio.Event | None
+    path: Path, options: node_calls.LogsOptions, is_finished: asyncio.Event | None
 ) -> AsyncIterator[list[LogEntry]]:
     """Yields matching records in chunks. With ``follow``, continues until the container's output ends.
 
     Args:
         path: the log's newest file.
         options: selects the records.
-        is_over: set when the container stops writing. None if it has already exited.
+        is_finished: set when the container stops writing. None if it has already exited.
     """
     reader = LogReader(path)
     try:
-        existing = wanted_records(reader, options)
+        existing = matching_records(reader, options)
         while chunk := await asyncio.to_thread(_next_chunk, existing):
             yield chunk
         joiner = LineJoiner()
-        while options.follow and is_over is not None:
-            over, is_idle = is_over.is_set(), True
+        while options.follow and is_finished is not None:
+            finished, is_idle = is_finished.is_set(), True
             while (fresh := reader.read()) is not None:
                 is_idle = False
-                if wanted := [record for record in joiner.join(fresh) if _wanted(record, options)]:
-                    yield wanted
+                if matching := [record for record in joiner.join(fresh) if _matches(record, options)]:
+                    yield matching
                 await asyncio.sleep(0)
-            if (over or is_idle) and (wanted := [record for record in joiner.flush() if _wanted(record, options)]):
-                yield wanted
-            if over:
+            if (finished or is_idle) and (
+                matching := [record for record in joiner.flush() if _matches(record, options)]
+            ):
+                yield matching
+            if finished:
                 return
             try:
                 async with asyncio.timeout(FOLLOW_INTERVAL_S):
-                    await is_over.wait()
+                    await is_finished.wait()
             except TimeoutError:
                 continue
     finally:

@@ -42,7 +42,7 @@ _STACK_LABEL = "com.docker.stack.namespace"
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class ContainerSeries:
     """Maps a runtime counter to a cAdvisor series."""
 
     name: str
@@ -53,28 +53,32 @@ class Measured:
 
 
 _CONTAINER_SERIES = (
-    Measured("container_cpu_usage_seconds", "cpu_usage_ns", "CPU time used", counter=True, scale=1e-9),
-    Measured("container_cpu_user_seconds", "cpu_user_ns", "CPU time used in user mode", counter=True, scale=1e-9),
-    Measured("container_cpu_system_seconds", "cpu_system_ns", "CPU time used in the kernel", counter=True, scale=1e-9),
-    Measured("container_cpu_cfs_periods", "cpu_periods", "Elapsed enforcement periods", counter=True),
-    Measured("container_cpu_cfs_throttled_periods", "cpu_throttled_periods", "Throttled periods", counter=True),
-    Measured(
+    ContainerSeries("container_cpu_usage_seconds", "cpu_usage_ns", "CPU time used", counter=True, scale=1e-9),
+    ContainerSeries(
+        "container_cpu_user_seconds", "cpu_user_ns", "CPU time used in user mode", counter=True, scale=1e-9
+    ),
+    ContainerSeries(
+        "container_cpu_system_seconds", "cpu_system_ns", "CPU time used in the kernel", counter=True, scale=1e-9
+    ),
+    ContainerSeries("container_cpu_cfs_periods", "cpu_periods", "Elapsed enforcement periods", counter=True),
+    ContainerSeries("container_cpu_cfs_throttled_periods", "cpu_throttled_periods", "Throttled periods", counter=True),
+    ContainerSeries(
         "container_cpu_cfs_throttled_seconds", "cpu_throttled_ns", "Time spent throttled", counter=True, scale=1e-9
     ),
-    Measured("container_memory_usage_bytes", "memory_usage_bytes", "Memory in use, page cache included"),
-    Measured(
+    ContainerSeries("container_memory_usage_bytes", "memory_usage_bytes", "Memory in use, page cache included"),
+    ContainerSeries(
         "container_memory_working_set_bytes", "memory_working_set_bytes", "Memory in use that cannot be reclaimed"
     ),
-    Measured("container_memory_rss", "memory_rss_bytes", "Anonymous memory"),
-    Measured("container_memory_cache", "memory_cache_bytes", "Page cache"),
+    ContainerSeries("container_memory_rss", "memory_rss_bytes", "Anonymous memory"),
+    ContainerSeries("container_memory_cache", "memory_cache_bytes", "Page cache"),
     # Exported as a gauge: cAdvisor's name lacks the _total suffix that the client library adds to counters.
-    Measured("container_memory_failcnt", "memory_failures", "Times the memory limit was hit"),
-    Measured("container_oom_events", "oom_kills", "Processes killed by the OOM killer", counter=True),
-    Measured("container_spec_memory_limit_bytes", "memory_limit_bytes", "Memory limit, or 0 if unlimited"),
-    Measured("container_processes", "pids_current", "Processes and threads"),
-    Measured("container_start_time_seconds", "started_at_unix_ms", "Start time, Unix seconds", scale=1e-3),
-    Measured("container_fs_reads_bytes", "block_read_bytes", "Bytes read from disks", counter=True),
-    Measured("container_fs_writes_bytes", "block_write_bytes", "Bytes written to disks", counter=True),
+    ContainerSeries("container_memory_failcnt", "memory_failures", "Times the memory limit was hit"),
+    ContainerSeries("container_oom_events", "oom_kills", "Processes killed by the OOM killer", counter=True),
+    ContainerSeries("container_spec_memory_limit_bytes", "memory_limit_bytes", "Memory limit, or 0 if unlimited"),
+    ContainerSeries("container_processes", "pids_current", "Processes and threads"),
+    ContainerSeries("container_start_time_seconds", "started_at_unix_ms", "Start time, Unix seconds", scale=1e-3),
+    ContainerSeries("container_fs_reads_bytes", "block_read_bytes", "Bytes read from disks", counter=True),
+    ContainerSeries("container_fs_writes_bytes", "block_write_bytes", "Bytes written to disks", counter=True),
 )
 _NETWORK_SERIES = (
     ("container_network_receive_bytes", "receive_bytes"),
@@ -89,7 +93,7 @@ _NETWORK_SERIES = (
 
 
 @dataclass(slots=True)
-class SessionFacts:
+class SessionStatus:
     """The current status of the session, for metrics and the local API."""
 
     connected: bool = False
@@ -105,8 +109,8 @@ class NodeCollector(Collector):
         loop: the agent's event loop.
         controllers: the node's task controllers by task ID.
         stats: reads container counters.
-        facts: the live session status.
-        certificate_ends_unix_ms: returns the expiry time of the node's certificate.
+        status: the live session status.
+        certificate_expiry_unix_ms: returns the expiry time of the node's certificate.
         network: the link to the network process.
         image_bytes_freed: returns the bytes freed by image garbage collection.
     """
@@ -117,16 +121,16 @@ class NodeCollector(Collector):
         loop: asyncio.AbstractEventLoop,
         controllers: Mapping[str, TaskController],
         stats: StatsReader,
-        facts: SessionFacts,
-        certificate_ends_unix_ms: Callable[[], int],
+        status: SessionStatus,
+        certificate_expiry_unix_ms: Callable[[], int],
         network: PacketLink,
         image_bytes_freed: Callable[[], int],
     ) -> None:
         self._loop = loop
         self._controllers = controllers
         self._stats = stats
-        self._facts = facts
-        self._certificate_ends_unix_ms = certificate_ends_unix_ms
+        self._status = status
+        self._certificate_expiry_unix_ms = certificate_expiry_unix_ms
         self._network = network
         self._image_bytes_freed = image_bytes_freed
 
@@ -136,10 +140,10 @@ class NodeCollector(Collector):
         yield _gauge("machine_cpu_cores", "Number of CPU cores on the node", len(os.sched_getaffinity(0)))
         memory_bytes = memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii"))
         yield _gauge("machine_memory_bytes", "Total memory on the node", memory_bytes)
-        facts = self._facts
-        yield _gauge("orch_agent_session_connected", "1 while the node has a session", int(facts.connected))
-        yield _counter("orch_agent_sessions", "Sessions opened", facts.sessions)
-        ends_s = self._certificate_ends_unix_ms() / 1000
+        status = self._status
+        yield _gauge("orch_agent_session_connected", "1 while the node has a session", int(status.connected))
+        yield _counter("orch_agent_sessions", "Sessions opened", status.sessions)
+        ends_s = self._certificate_expiry_unix_ms() / 1000
         yield _gauge("orch_certificate_expiry_timestamp_seconds", "Expiry time of the node's certificate", ends_s)
         freed = self._image_bytes_freed()
         yield _counter("orch_agent_image_freed_bytes", "Bytes freed by removing unused images", freed)

@@ -10,7 +10,7 @@ from orch_agent.runtime import Runtime
 from orch_proto import node_pb2 as calls
 from orch_runtime.protocol import ContainerStats
 
-FRESH_S = 1.0
+CACHE_TTL_S = 1.0
 
 
 class StatsReader:
@@ -30,7 +30,7 @@ class StatsReader:
             LinkLost, LinkRefused: the request to the supervisor failed.
         """
         async with self._lock:
-            if time.monotonic() - self._read_at > FRESH_S:
+            if time.monotonic() - self._read_at > CACHE_TTL_S:
                 self._stats = await self._runtime.stats()
                 self._read_at = time.monotonic()
                 self._read_at_unix_ms = time.time_ns() // 1_000_000

@@ -16,7 +16,7 @@ _MAP_WAIT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Host ids `first` to `first + count - 1`."""
+    """Host IDs `first` to `first + count - 1`."""
 
     first: int
     count: int

@@ -17,9 +17,9 @@ from orch_kernel import mounts, process
 
 #: Subdirectories of the run directory that hold secrets or process state and must not outlive this process. The run
 #: directory itself is not mounted over, because its sockets must be visible outside the namespace.
-IN_MEMORY = ("tasks", "runtime", "network")
+TMPFS_DIRECTORIES = ("tasks", "runtime", "network")
 #: These signals stay blocked until handlers are installed, because the kernel drops unhandled signals to PID 1.
-STOPPING = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _RESTRICTED = mounts.MS_NOSUID | mounts.MS_NODEV
 
 
@@ -39,7 +39,7 @@ def become_root(outside: int) -> None:
         raise OSError("the parent process has exited")
 
 
-def make_mounts(run_dir: Path) -> None:
+def set_up_mounts(run_dir: Path) -> None:
     """Mounts a private /proc, the tmpfs directories and a resolv.conf that points to slirp4netns.
 
     Raises:
@@ -47,10 +47,10 @@ def make_mounts(run_dir: Path) -> None:
     """
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
     mounts.mount("proc", "/proc", "proc", _RESTRICTED | mounts.MS_NOEXEC)
-    for name in IN_MEMORY:
-        folder = run_dir / name
-        folder.mkdir(mode=0o700, exist_ok=True)
-        mounts.mount("tmpfs", str(folder), "tmpfs", _RESTRICTED, "mode=0700")
+    for name in TMPFS_DIRECTORIES:
+        directory = run_dir / name
+        directory.mkdir(mode=0o700, exist_ok=True)
+        mounts.mount("tmpfs", str(directory), "tmpfs", _RESTRICTED, "mode=0700")
     resolver = run_dir / "resolv.conf"
     resolver.write_text(f"nameserver {slirp.NAME_SERVER}\n")
     host_resolver = Path("/etc/resolv.conf").resolve()
@@ -61,21 +61,21 @@ def make_mounts(run_dir: Path) -> None:
 def run(run_dir: Path, command: Sequence[str], outside: int) -> int:
     """Sets up the namespaces, runs orchd and returns its exit status."""
     become_root(outside)
-    make_mounts(run_dir)
+    set_up_mounts(run_dir)
     child = os.fork()
     if child == 0:
         try:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPPING)
-            os.execv(command[0], list(command))  # noqa: S606 -- ourselves
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+            os.execv(command[0], list(command))  # noqa: S606 -- runs orch's own code
         finally:
             os._exit(127)
 
-    def pass_on(*_: object) -> None:
+    def forward_signal(*_: object) -> None:
         os.kill(child, signal.SIGTERM)
 
-    for number in STOPPING:
-        signal.signal(number, pass_on)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPPING)
+    for number in STOP_SIGNALS:
+        signal.signal(number, forward_signal)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     while True:
         pid, status = os.waitpid(-1, 0)
         if pid == child:

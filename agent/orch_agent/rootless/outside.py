@@ -29,11 +29,11 @@ NAMESPACES = (
 
 def command(state_dir: Path, run_dir: Path, arguments: Sequence[str]) -> list[str]:
     """Returns the command line of the parent process. `arguments` are passed on to orchd."""
-    places = ["--state-dir", str(state_dir.absolute()), "--run-dir", str(run_dir.absolute())]
-    return [sys.executable, "-I", "-m", "orch_agent.rootless.outside", str(run_dir.absolute()), *arguments, *places]
+    paths = ["--state-dir", str(state_dir.absolute()), "--run-dir", str(run_dir.absolute())]
+    return [sys.executable, "-I", "-m", "orch_agent.rootless.outside", str(run_dir.absolute()), *arguments, *paths]
 
 
-class Outside:
+class RootlessParent:
     """Creates and owns the namespaces of a rootless orchd.
 
     Args:
@@ -45,7 +45,7 @@ class Outside:
         self._run_dir = run_dir
         self._api = run_dir / "slirp.sock"
         self._orchd = [sys.executable, "-I", "-m", "orch_agent.orchd", *arguments, "--slirp-socket", str(self._api)]
-        self._first = 0
+        self._init_pid = 0
 
     def run(self) -> int:
         """Runs orchd and returns its exit status.
@@ -58,34 +58,34 @@ class Outside:
         self._run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = self._lock()
         go_reader, go_writer = os.pipe2(os.O_CLOEXEC)
-        signal.pthread_sigmask(signal.SIG_BLOCK, inside.STOPPING)
+        signal.pthread_sigmask(signal.SIG_BLOCK, inside.STOP_SIGNALS)
         try:
-            self._first, pidfd = process.clone3(NAMESPACES)
+            self._init_pid, pidfd = process.clone3(NAMESPACES)
         except KernelError as error:
             raise RootlessError(
                 f"cannot create namespaces: {error}; the kernel may deny this to unprivileged users: check "
                 "the sysctls kernel.unprivileged_userns_clone, user.max_user_namespaces and "
                 "kernel.apparmor_restrict_unprivileged_userns"
             ) from error
-        if self._first == 0:
+        if self._init_pid == 0:
             os.close(go_writer)
             if os.read(go_reader, 1):
                 inside.main(self._run_dir, self._orchd, go_reader)
             os._exit(1)
-        for number in inside.STOPPING:
-            signal.signal(number, self._pass_on)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, inside.STOPPING)
+        for number in inside.STOP_SIGNALS:
+            signal.signal(number, self._forward_signal)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, inside.STOP_SIGNALS)
         os.close(go_reader)
         os.close(pidfd)
         network: subprocess.Popen[bytes] | None = None
         try:
-            id_maps.write(self._first, users, groups)
-            network, network_end = slirp.start(self._first, self._api)
+            id_maps.write(self._init_pid, users, groups)
+            network, network_end = slirp.start(self._init_pid, self._api)
             os.write(go_writer, b"1")
             return self._wait(network)
         finally:
-            if self._first:
-                os.kill(self._first, signal.SIGKILL)
+            if self._init_pid:
+                os.kill(self._init_pid, signal.SIGKILL)
             if network is not None:
                 os.close(network_end)
                 network.wait()
@@ -103,9 +103,9 @@ class Outside:
             ) from None
         return lock
 
-    def _pass_on(self, *_: object) -> None:
-        if self._first:
-            os.kill(self._first, signal.SIGTERM)
+    def _forward_signal(self, *_: object) -> None:
+        if self._init_pid:
+            os.kill(self._init_pid, signal.SIGTERM)
 
     def _wait(self, network: subprocess.Popen[bytes]) -> int:
         """Waits for orchd to exit. Stops it if slirp4netns exits first, because it cannot work without a network."""
@@ -117,16 +117,16 @@ class Outside:
                 network.returncode = code
                 sys.stderr.write(f"orchd: stopping because slirp4netns exited (status {code}); start orchd again\n")
                 result = 1
-                self._pass_on()
-            elif pid == self._first:
-                self._first = 0
+                self._forward_signal()
+            elif pid == self._init_pid:
+                self._init_pid = 0
                 return result or (code if code >= 0 else 128 - code)
 
 
 def main() -> None:
     """Runs the parent process. The arguments are the run directory followed by orchd's arguments."""
     try:
-        sys.exit(Outside(Path(sys.argv[1]), sys.argv[2:]).run())
+        sys.exit(RootlessParent(Path(sys.argv[1]), sys.argv[2:]).run())
     except RootlessError as error:
         sys.exit(f"orchd: {error}")
 

@@ -16,20 +16,20 @@ from orch_model.support import logs
 from orch_network.protocol import PublishedPort
 
 log = logs.get("rootless")
-LOOK_INTERVAL_S = 0.2  # Cheap: a check compares two sets in memory.
+POLL_INTERVAL_S = 0.2  # Cheap: a check compares two sets in memory.
 RECONCILE_INTERVAL_S = 30.0
-EVERYWHERE = "0.0.0.0"  # noqa: S104 -- what publishing a port without an address means
+ANY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the default for published ports
 UNPRIVILEGED = 1024
 #: Protocol, host address and port.
 Forward = tuple[str, str, int]
 
 
-def wanted_forwards(ports: Collection[PublishedPort]) -> frozenset[Forward]:
+def desired_forwards(ports: Collection[PublishedPort]) -> frozenset[Forward]:
     """Returns the forwards that slirp4netns needs for the published ports."""
-    return frozenset((port.protocol, port.host_ip or EVERYWHERE, port.published) for port in ports)
+    return frozenset((port.protocol, port.host_ip or ANY_ADDRESS, port.published) for port in ports)
 
 
-def why_refused(forward: Forward, answer: str) -> str:
+def refusal_reason(forward: Forward, response: str) -> str:
     """Explains to the user why slirp4netns cannot listen on a port."""
     _, _, port = forward
     if port < UNPRIVILEGED:
@@ -37,7 +37,7 @@ def why_refused(forward: Forward, answer: str) -> str:
             f"ports below {UNPRIVILEGED} need root: publish a higher one, or as root run "
             f"sysctl net.ipv4.ip_unprivileged_port_start={port}"
         )
-    return f"another program on this host probably uses the port ({answer}): stop it, or publish another port"
+    return f"another program on this host probably uses the port ({response}): stop it, or publish another port"
 
 
 class PortForwarder:
@@ -46,18 +46,18 @@ class PortForwarder:
     Args:
         api: the slirp4netns API socket.
         published: returns the currently published ports.
-        tell: called with the reasons why ports could not be published, by service ID.
+        report: called with the reasons why ports could not be published, by service ID.
     """
 
     def __init__(
         self,
         api: Path,
         published: Callable[[], Collection[PublishedPort]],
-        tell: Callable[[Mapping[str, str]], None] = lambda _reasons: None,
+        report: Callable[[Mapping[str, str]], None] = lambda _reasons: None,
     ) -> None:
         self._api = api
         self._published = published
-        self._tell = tell
+        self._report = report
         self._refused: dict[Forward, str] = {}
 
     async def run(self) -> None:
@@ -66,26 +66,26 @@ class PortForwarder:
         done_at = 0.0
         while True:
             published = self._published()
-            wanted = wanted_forwards(published)
-            if wanted != done or time.monotonic() - done_at > RECONCILE_INTERVAL_S:
+            desired = desired_forwards(published)
+            if desired != done or time.monotonic() - done_at > RECONCILE_INTERVAL_S:
                 try:
-                    await asyncio.to_thread(self.reconcile, wanted)
-                    done, done_at = wanted, time.monotonic()
-                    self._tell(self.reasons(published))
+                    await asyncio.to_thread(self.reconcile, desired)
+                    done, done_at = desired, time.monotonic()
+                    self._report(self.reasons(published))
                 except (OSError, ValueError) as error:
                     log.warning("ports.not_forwarded", why=str(error), then="retrying")
                     await asyncio.sleep(1.0)
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def reasons(self, published: Collection[PublishedPort]) -> dict[str, str]:
         """Returns the reasons why ports could not be published, by service ID."""
         reasons: dict[str, str] = {}
         for port in published:
-            for forward in wanted_forwards([port]) & self._refused.keys():
+            for forward in desired_forwards([port]) & self._refused.keys():
                 reasons[port.service_id] = f"port {port.published} is not published: {self._refused[forward]}"
         return reasons
 
-    def reconcile(self, wanted: frozenset[Forward]) -> None:
+    def reconcile(self, desired: frozenset[Forward]) -> None:
         """Adds and removes forwards as needed. A refused port is logged once and retried on every call.
 
         Raises:
@@ -93,20 +93,20 @@ class PortForwarder:
         """
         present: dict[Forward, int] = {
             (entry["proto"], entry["host_addr"], int(entry["host_port"])): int(entry["id"])
-            for entry in slirp.ask(self._api, "list_hostfwd")["entries"]
+            for entry in slirp.call(self._api, "list_hostfwd")["entries"]
         }
-        for forward in sorted(present.keys() - wanted):
-            slirp.ask(self._api, "remove_hostfwd", id=present[forward])
-        self._refused = {forward: why for forward, why in self._refused.items() if forward in wanted}
-        for forward in sorted(wanted - present.keys()):
+        for forward in sorted(present.keys() - desired):
+            slirp.call(self._api, "remove_hostfwd", id=present[forward])
+        self._refused = {forward: reason for forward, reason in self._refused.items() if forward in desired}
+        for forward in sorted(desired - present.keys()):
             protocol, address, port = forward
             where = {"host_addr": address, "host_port": port, "guest_addr": slirp.GUEST_ADDRESS, "guest_port": port}
             try:
-                slirp.ask(self._api, "add_hostfwd", proto=protocol, **where)
+                slirp.call(self._api, "add_hostfwd", proto=protocol, **where)
             except ValueError as error:
                 if forward not in self._refused:
-                    why = self._refused[forward] = why_refused(forward, str(error))
-                    log.warning("port.not_published", port=f"{address}:{port}/{protocol}", why=why)
+                    reason = self._refused[forward] = refusal_reason(forward, str(error))
+                    log.warning("port.not_published", port=f"{address}:{port}/{protocol}", why=reason)
             else:
                 self._refused.pop(forward, None)
                 log.info("port.published", port=f"{address}:{port}/{protocol}")

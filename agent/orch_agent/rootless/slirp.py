@@ -19,8 +19,8 @@ NAME_SERVER = "10.0.2.3"
 MTU = 65520
 LOG_NAME = "slirp4netns.log"
 _READY_WAIT_S = 10.0
-_ANSWER_WAIT_S = 5.0
-_MAX_ANSWER_BYTES = 1 << 20
+_RESPONSE_TIMEOUT_S = 5.0
+_MAX_RESPONSE_BYTES = 1 << 20
 
 
 def check() -> None:
@@ -79,7 +79,7 @@ def start(pid: int, api: Path) -> tuple[subprocess.Popen[bytes], int]:
     return process, exit_writer
 
 
-def ask(api: Path, command: str, **arguments: object) -> Any:
+def call(api: Path, command: str, **arguments: object) -> Any:
     """Sends a command to the slirp4netns API (see "API socket" in its README) and returns the result.
 
     Raises:
@@ -90,14 +90,14 @@ def ask(api: Path, command: str, **arguments: object) -> Any:
     if arguments:
         request["arguments"] = arguments
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as channel:
-        channel.settimeout(_ANSWER_WAIT_S)
+        channel.settimeout(_RESPONSE_TIMEOUT_S)
         channel.connect(str(api))
         channel.sendall(json.dumps(request).encode())
         channel.shutdown(socket.SHUT_WR)
-        answer = b""
-        while len(answer) < _MAX_ANSWER_BYTES and (data := channel.recv(65536)):
-            answer += data
-    document = json.loads(answer)
+        response = b""
+        while len(response) < _MAX_RESPONSE_BYTES and (data := channel.recv(65536)):
+            response += data
+    document = json.loads(response)
     if "error" in document:
         raise ValueError(str(document["error"].get("desc", document["error"])))
     return document.get("return", document)  # The list of forwards has no "return" wrapper.

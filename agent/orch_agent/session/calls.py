@@ -100,7 +100,7 @@ class NodeCallHandler:
         self._snapshots = snapshots
         self._tasks = tasks
 
-    async def answer(self, call: calls.NodeCall) -> calls.NodeCallResult:
+    async def handle(self, call: calls.NodeCall) -> calls.NodeCallResult:
         """Handles a call and returns its result or error."""
         try:
             if call.WhichOneof("call") == "task_stats":
@@ -115,14 +115,14 @@ class NodeCallHandler:
             if call.WhichOneof("call") == "ports_try":
                 trials = await try_ports(self._network, call.ports_try.ports)
                 return calls.NodeCallResult(call_id=call.call_id, ports_try=calls.PortsTryResult(trials=trials))
-            return await asyncio.to_thread(self._answer, call)
+            return await asyncio.to_thread(self._handle_call, call)
         except Exception as error:
             failure = call_error(error)
             if failure.code == "INTERNAL":
-                log.exception("call.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- ours, not logging
+                log.exception("call.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
             return calls.NodeCallResult(call_id=call.call_id, error=failure)
 
-    def _answer(self, call: calls.NodeCall) -> calls.NodeCallResult:
+    def _handle_call(self, call: calls.NodeCall) -> calls.NodeCallResult:
         result = calls.NodeCallResult(call_id=call.call_id)
         match call.WhichOneof("call"):
             case "disk_usage":
@@ -152,8 +152,8 @@ class NodeCallHandler:
                 layers = [self._images.layers.get(chain_id) for chain_id in image.chain_ids]
                 result.image_inspect.layer_bytes.extend(layer.size_bytes if layer else 0 for layer in layers)
             case "image_resolve":
-                login = read_wish(as_wish(call.image_resolve.login))
-                result.image_resolve.pinned_reference = resolve(call.image_resolve.reference, login=login)
+                credentials = read_wish(as_wish(call.image_resolve.login))
+                result.image_resolve.pinned_reference = resolve(call.image_resolve.reference, login=credentials)
             case "image_remove":
                 removal = self._images.remove(
                     call.image_remove.reference, in_use=self._images_in_use(), force=call.image_remove.force

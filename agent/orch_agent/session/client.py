@@ -14,10 +14,10 @@ from typing import Protocol
 
 import grpc
 
-from orch_agent.assignments import OutOfStep
-from orch_agent.observability.metrics import SessionFacts
+from orch_agent.assignments import AssignmentSequenceError
+from orch_agent.observability.metrics import SessionStatus
 from orch_agent.session.calls import NodeCallHandler
-from orch_agent.session.managers import ManagerLine
+from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.relay import RelayServer
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
@@ -31,8 +31,8 @@ from orch_rpc.errors import OrchError
 log = logs.get("session")
 MAX_OUTGOING = 256
 ATTACH_WAIT_S = 3.0  # A partitioned manager never responds, not even with an error.
-MOST_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.
-FAREWELL_WAIT_S = 2.0
+MAX_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.
+CLOSE_TIMEOUT_S = 2.0
 SILENT_PERIODS = 2.5  # Heartbeat periods without a message before the session is dropped.
 _Stream = grpc.aio.StreamStreamCall[dispatcher.AgentMessage, dispatcher.ManagerMessage]
 
@@ -71,7 +71,7 @@ class SessionClient:
         self,
         *,
         node_id: str,
-        managers: ManagerLine,
+        managers: ManagerQueue,
         dial: Callable[[str], grpc.aio.Channel],
         describe: Callable[[], objects.NodeDescription],
         reporter: StatusReporter,
@@ -95,91 +95,91 @@ class SessionClient:
         self._handler = handler
         self._applied = applied
         self._version = version
-        self._random = random_source or random.Random()  # noqa: S311 -- jitter, no secret
+        self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
         self._description_changed = asyncio.Event()
         self._period_ms = defaults.HEARTBEAT_PERIOD_MS
-        self._heard_at_s = 0.0
-        self._try_now = asyncio.Event()
+        self._last_message_at_s = 0.0
+        self._reconnect_requested = asyncio.Event()
         self._stop_reason = objects.NODE_STOP_REASON_NONE
-        self._described = objects.NodeDescription()
-        self._leaves = asyncio.Event()
-        self._over = asyncio.Event()
-        self.facts = SessionFacts()
+        self._initial_description = objects.NodeDescription()
+        self._closing = asyncio.Event()
+        self._closed = asyncio.Event()
+        self.status = SessionStatus()
 
-    def describe_again(self) -> None:
+    def resend_description(self) -> None:
         """Resends the node's description because it has changed."""
         self._description_changed.set()
 
-    def try_now(self) -> None:
+    def reconnect_now(self) -> None:
         """Skips the current backoff and reconnects immediately."""
-        self._try_now.set()
+        self._reconnect_requested.set()
 
     def announce_stop(self, reason: objects.NodeStopReason.ValueType) -> None:
         """Notifies this leader, and every later one, that the node is about to stop all its tasks."""
         self._stop_reason = reason
-        self.describe_again()
-        self.try_now()
+        self.resend_description()
+        self.reconnect_now()
 
     def _description(self) -> objects.NodeDescription:
         description = objects.NodeDescription(stop_reason=self._stop_reason)
         description.MergeFrom(self._describe())
         return description
 
-    async def say_farewell(self) -> None:
+    async def close(self) -> None:
         """Notifies the manager that this node is leaving, waits briefly for delivery, and stops reconnecting.
 
         Without a session, the manager eventually marks the node down, as it would after a crash.
         """
-        self._leaves.set()
-        if self.facts.connected:
+        self._closing.set()
+        if self.status.connected:
             with suppress(TimeoutError):
-                async with asyncio.timeout(FAREWELL_WAIT_S):
-                    await self._over.wait()
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await self._closed.wait()
 
     async def run(self) -> None:
         """Runs sessions one after another, and follows redirects to the leader without delay."""
         await self._run_sessions()
-        self._over.set()
+        self._closed.set()
 
     async def _run_sessions(self) -> None:
         delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
         loop = asyncio.get_running_loop()
         redirected = 0
-        while not self._leaves.is_set():
-            began, address = loop.time(), self._managers.next()
+        while not self._closing.is_set():
+            started_at, address = loop.time(), self._managers.next()
             leader = ""
             try:
-                await self._one_session(address)
-                self.facts.last_error = "the manager ended the session"
+                await self._run_session(address)
+                self.status.last_error = "the manager ended the session"
             except _SessionBroken as broken:
-                self.facts.last_error, leader = str(broken), broken.leader
+                self.status.last_error, leader = str(broken), broken.leader
             finally:
-                if self.facts.connected:
-                    self.facts.connected = False
+                if self.status.connected:
+                    self.status.connected = False
                     self._reporter.session_ended()
                     self._worker.session_lost()
-            log.info("session.ended", manager=address, why=self.facts.last_error, leader=leader or "unknown")
-            if self._leaves.is_set():
+            log.info("session.ended", manager=address, why=self.status.last_error, leader=leader or "unknown")
+            if self._closing.is_set():
                 return
-            if leader and leader != address and redirected < MOST_REDIRECTS:
+            if leader and leader != address and redirected < MAX_REDIRECTS:
                 redirected += 1
-                self._managers.leads(leader)
+                self._managers.set_leader(leader)
                 continue
             redirected = 0
-            self._managers.failed(address)
-            if loop.time() - began > defaults.AGENT_BACKOFF_LAST_MS / 1000:
+            self._managers.mark_failed(address)
+            if loop.time() - started_at > defaults.AGENT_BACKOFF_LAST_MS / 1000:
                 delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-            if await self._pause(delay_ms / 1000 * self._random.uniform(0.5, 1.0)):
+            if await self._back_off(delay_ms / 1000 * self._random.uniform(0.5, 1.0)):
                 delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
             else:
                 delay_ms = min(delay_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
 
-    async def _pause(self, longest_s: float) -> bool:
+    async def _back_off(self, timeout_s: float) -> bool:
         """Waits for the backoff to elapse. Returns True if it was interrupted."""
-        self._try_now.clear()
+        self._reconnect_requested.clear()
         try:
-            async with asyncio.timeout(longest_s):
-                await self._try_now.wait()
+            async with asyncio.timeout(timeout_s):
+                await self._reconnect_requested.wait()
         except TimeoutError:
             return False
         return True
@@ -189,7 +189,7 @@ class SessionClient:
         """The channel to the session's manager, or None without a session."""
         return self._channel
 
-    async def _one_session(self, address: str) -> None:
+    async def _run_session(self, address: str) -> None:
         try:
             channel = self._dial(address)
         except OrchError as error:
@@ -200,7 +200,7 @@ class SessionClient:
             await self._attach(stream)
             self._channel = channel
             await self._serve(stream, channel)
-        except* (grpc.aio.AioRpcError, OutOfStep, _SessionBroken) as errors:
+        except* (grpc.aio.AioRpcError, AssignmentSequenceError, _SessionBroken) as errors:
             # An exception raised in this block would be wrapped in a group and crash the daemon.
             broken = _SessionBroken(_reason(errors), _leader(errors))
         finally:
@@ -210,11 +210,11 @@ class SessionClient:
             raise broken
 
     async def _attach(self, stream: _Stream) -> None:
-        self._described = self._description()
+        self._initial_description = self._description()
         opening = dispatcher.SessionOpen(
             node_id=self._node_id,
-            description=self._described,
-            highest_term=self.facts.highest_term,
+            description=self._initial_description,
+            highest_term=self.status.highest_term,
             version=self._version,
         )
         try:
@@ -224,36 +224,36 @@ class SessionClient:
         except TimeoutError as error:
             raise _SessionBroken(f"the manager did not respond within {ATTACH_WAIT_S:g} s") from error
         if isinstance(first, dispatcher.ManagerMessage) and first.WhichOneof("message") == "end":
-            self._told_to_end(first.end)
+            self._handle_end(first.end)
         if not isinstance(first, dispatcher.ManagerMessage) or first.WhichOneof("message") != "opened":
             raise _SessionBroken("the manager did not open the session")
-        self._obey(first.term)
+        self._check_term(first.term)
         self._period_ms = first.opened.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS
-        self._heard_at_s = asyncio.get_running_loop().time()
-        self.facts.connected = True
-        self.facts.sessions += 1
+        self._last_message_at_s = asyncio.get_running_loop().time()
+        self.status.connected = True
+        self.status.sessions += 1
         log.info("session.opened", session=first.opened.session_id, term=first.term)
         self._handler.session_opened(first.opened)
 
-    def _told_to_end(self, end: dispatcher.SessionEnd) -> None:
+    def _handle_end(self, end: dispatcher.SessionEnd) -> None:
         self._handler.managers_changed(end.managers)
         raise _SessionBroken(end.reason or "the manager ended the session", end.leader_address)
 
     async def _serve(self, stream: _Stream, channel: grpc.aio.Channel) -> None:
         outgoing: asyncio.Queue[dispatcher.AgentMessage] = asyncio.Queue(MAX_OUTGOING)
         async with asyncio.TaskGroup() as group:
-            companions = [
+            senders = [
                 group.create_task(self._send(stream, outgoing)),
-                group.create_task(self._beat(outgoing)),
+                group.create_task(self._send_heartbeats(outgoing)),
                 group.create_task(self._send_statuses(outgoing)),
                 group.create_task(self._send_descriptions(outgoing)),
                 group.create_task(self._send_applied(outgoing)),
-                group.create_task(self._send_farewell(outgoing)),
+                group.create_task(self._send_leaving(outgoing)),
             ]
             relays: set[asyncio.Task[None]] = set()
             while isinstance(message := await stream.read(), dispatcher.ManagerMessage):
-                self._obey(message.term)
-                self._heard_at_s = asyncio.get_running_loop().time()
+                self._check_term(message.term)
+                self._last_message_at_s = asyncio.get_running_loop().time()
                 match message.WhichOneof("message"):
                     case "assignments":
                         self._worker.apply_assignments(message.assignments)
@@ -265,7 +265,7 @@ class SessionClient:
                         self._period_ms = message.heartbeat.period_ms or self._period_ms
                         self._handler.managers_changed(message.heartbeat.managers)
                     case "call":
-                        group.create_task(self._answer(message.call, outgoing))
+                        group.create_task(self._handle_call(message.call, outgoing))
                     case "relay":
                         relay = group.create_task(self._relay.serve(message.relay.relay_id, channel))
                         relays.add(relay)
@@ -273,27 +273,27 @@ class SessionClient:
                     case "node":
                         self._handler.node_changed(message.node)
                     case "end":
-                        self._told_to_end(message.end)
-            for task in (*companions, *relays):
+                        self._handle_end(message.end)
+            for task in (*senders, *relays):
                 task.cancel()
 
-    def _obey(self, term: int) -> None:
-        if term < self.facts.highest_term:
+    def _check_term(self, term: int) -> None:
+        if term < self.status.highest_term:
             raise _SessionBroken(
-                f"the manager is in term {term}, but this node has already seen term {self.facts.highest_term}"
+                f"the manager is in term {term}, but this node has already seen term {self.status.highest_term}"
             )
-        self.facts.highest_term = term
+        self.status.highest_term = term
 
     async def _send(self, stream: _Stream, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         while True:
             await stream.write(await outgoing.get())
 
-    async def _beat(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+    async def _send_heartbeats(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         sequence = 0
         while True:
             jitter_ms = self._random.uniform(-defaults.HEARTBEAT_JITTER_MS, defaults.HEARTBEAT_JITTER_MS)
             await asyncio.sleep(max(self._period_ms + jitter_ms, 100) / 1000)
-            silent_s = asyncio.get_running_loop().time() - self._heard_at_s
+            silent_s = asyncio.get_running_loop().time() - self._last_message_at_s
             if silent_s > SILENT_PERIODS * self._period_ms / 1000:
                 raise _SessionBroken(f"no message from the manager for {silent_s:.1f} s")
             sequence += 1
@@ -304,7 +304,7 @@ class SessionClient:
             await outgoing.put(dispatcher.AgentMessage(statuses=await self._reporter.next_batch()))
 
     async def _send_descriptions(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        last = self._described
+        last = self._initial_description
         while True:
             try:
                 async with asyncio.timeout(defaults.DESCRIPTION_REFRESH_MS / 1000):
@@ -322,15 +322,17 @@ class SessionClient:
             applied = dispatcher.Applied(assignments=await self._applied())
             await outgoing.put(dispatcher.AgentMessage(applied=applied))
 
-    async def _send_farewell(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        await self._leaves.wait()
+    async def _send_leaving(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+        await self._closing.wait()
         await outgoing.put(dispatcher.AgentMessage(leaving=dispatcher.Leaving(reason=self._stop_reason)))
 
-    async def _answer(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        message = dispatcher.AgentMessage(call_result=await self._calls.answer(call))
+    async def _handle_call(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+        message = dispatcher.AgentMessage(call_result=await self._calls.handle(call))
         if message.ByteSize() > defaults.REQUEST_BYTES:  # sending it would end the session
-            why = f"the node's response has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
-            error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=why)
+            reason = (
+                f"the node's response has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
+            )
+            error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=reason)
             message.call_result.CopyFrom(node_calls.NodeCallResult(call_id=call.call_id, error=error))
         await outgoing.put(message)
 
@@ -338,8 +340,8 @@ class SessionClient:
 class _SessionBroken(Exception):  # noqa: N818 -- named for the condition
     """Raised when the session ends. `leader` is the leader's address, if the manager provided it."""
 
-    def __init__(self, why: str, leader: str = "") -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, leader: str = "") -> None:
+        super().__init__(reason)
         self.leader = leader
 
 

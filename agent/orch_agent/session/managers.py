@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-MOST_MANAGERS = 64  # Limits the list that a manager can send. Real clusters have far fewer.
+MAX_MANAGERS = 64  # Limits the list that a manager can send. Real clusters have far fewer.
 
 
-class ManagerLine:
+class ManagerQueue:
     """The managers, in the order in which they are tried.
 
     Args:
@@ -19,41 +19,41 @@ class ManagerLine:
     """
 
     def __init__(self, addresses: Iterable[str]) -> None:
-        self._line = list(dict.fromkeys(addresses))[:MOST_MANAGERS]
+        self._queue = list(dict.fromkeys(addresses))[:MAX_MANAGERS]
         self._leader = ""
-        if not self._line:
+        if not self._queue:
             raise ValueError("at least one manager address is required")
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """All known managers, sorted by address."""
-        return tuple(sorted(self._line))
+        return tuple(sorted(self._queue))
 
     def next(self) -> str:
         """Returns the manager to try next."""
-        return self._leader or self._line[0]
+        return self._leader or self._queue[0]
 
-    def leads(self, address: str) -> None:
+    def set_leader(self, address: str) -> None:
         """Records the reported leader, which is tried next."""
-        if address and len(self._line) < MOST_MANAGERS and address not in self._line:
-            self._line.append(address)
-        self._leader = address if address in self._line else ""
+        if address and len(self._queue) < MAX_MANAGERS and address not in self._queue:
+            self._queue.append(address)
+        self._leader = address if address in self._queue else ""
 
-    def failed(self, address: str) -> None:
+    def mark_failed(self, address: str) -> None:
         """Moves a manager to the back because it is unreachable or knows no leader."""
         if address == self._leader:
             self._leader = ""
-        if address in self._line:
-            self._line.remove(address)
-            self._line.append(address)
+        if address in self._queue:
+            self._queue.remove(address)
+            self._queue.append(address)
 
-    def learned(self, addresses: Iterable[str]) -> bool:
+    def update(self, addresses: Iterable[str]) -> bool:
         """Replaces the known managers and returns whether they changed. An empty list is ignored."""
-        wanted = list(dict.fromkeys(address for address in addresses if address))[:MOST_MANAGERS]
-        if not wanted or set(wanted) == set(self._line):
+        reported = list(dict.fromkeys(address for address in addresses if address))[:MAX_MANAGERS]
+        if not reported or set(reported) == set(self._queue):
             return False
-        stay = [address for address in self._line if address in wanted]
-        self._line = stay + [address for address in wanted if address not in stay]
-        if self._leader not in self._line:
+        retained = [address for address in self._queue if address in reported]
+        self._queue = retained + [address for address in reported if address not in retained]
+        if self._leader not in self._queue:
             self._leader = ""
         return True

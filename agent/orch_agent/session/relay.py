@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from orch_agent.client_stream import LAST_WORD_WAIT_S, ClientStream
+from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
@@ -22,10 +22,10 @@ from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, pieces
 from orch_agent.image_jobs.pool import ImageWorkers, events_of, transfer_of
 from orch_agent.image_jobs.registry_logins import as_wish, read_wish
 from orch_agent.observability import logs as container_logs
-from orch_agent.observability.log_order import in_order
+from orch_agent.observability.log_order import merge_by_time
 from orch_agent.session.calls import call_error, image_summary
 from orch_agent.task.controller import TaskController
-from orch_agent.task.preparation import Preparation
+from orch_agent.task.preparation import TaskPreparer
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
 from orch_model.support import logs
@@ -40,7 +40,7 @@ FIRST_CALL_WAIT_S = 10.0
 MAX_UPLOAD_BYTES = 64 << 30
 LOG_QUEUE_CHUNKS = 16
 #: The interval between progress reports while pruning images.
-PRUNE_TELL_S = 2.0
+PRUNE_PROGRESS_S = 2.0
 _Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
 
@@ -50,7 +50,7 @@ class RelayServer:
     Args:
         node: this node.
         images: the node's image store.
-        preparation: provides log paths.
+        preparer: provides log paths.
         controllers: the node's task controllers by task ID.
         scratch: the directory for uploads.
         runtime_socket: the supervisor's socket.
@@ -65,7 +65,7 @@ class RelayServer:
         *,
         node: NodeFacts,
         images: ImageStore,
-        preparation: Preparation,
+        preparer: TaskPreparer,
         controllers: Mapping[str, TaskController],
         scratch: Path,
         runtime_socket: Path,
@@ -76,7 +76,7 @@ class RelayServer:
     ) -> None:
         self._node = node
         self._images = images
-        self._preparation = preparation
+        self._preparer = preparer
         self._controllers = controllers
         self._scratch = scratch
         self._workers = workers
@@ -104,11 +104,11 @@ class RelayServer:
                 if isinstance(error, RelayFailed):
                     failure.code = error.code
                 if failure.code == "INTERNAL":
-                    log.exception("relay.failed", error, call=str(first.call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- ours, not logging
-                await _say(stream, calls.RelayOutput(error=failure))
+                    log.exception("relay.failed", error, call=str(first.call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
+                await _send(stream, calls.RelayOutput(error=failure))
             await stream.done_writing()
             # Cancelling the call would discard output that is still in flight.
-            async with asyncio.timeout(LAST_WORD_WAIT_S):
+            async with asyncio.timeout(FLUSH_TIMEOUT_S):
                 while isinstance(await stream.read(), dispatcher.RelayDown):
                     pass
         except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
@@ -122,15 +122,15 @@ class RelayServer:
             case "logs":
                 await self._serve_logs(call.logs, stream)
             case "image_load":
-                await self._serve_image_work(stream, {"work": "load", **scope})
+                await self._serve_image_job(stream, {"work": "load", **scope})
             case "image_pull" | "image_push" as kind:
-                wish: dict[str, object] = {
+                job: dict[str, object] = {
                     "work": kind.removeprefix("image_"),
                     "reference": getattr(call, kind).reference,
                     "login": as_wish(getattr(call, kind).login),
                     "platform": call.image_pull.platform,
                 }
-                await self._serve_image_work(stream, {**wish, **scope})
+                await self._serve_image_job(stream, {**job, **scope})
             case "image_save":
                 await self._serve_image_save(call.image_save, stream)
             case "image_fetch":
@@ -138,20 +138,20 @@ class RelayServer:
             case "image_prune":
                 await self._serve_prune(call.image_prune, stream)
             case "registry_check":
-                login = read_wish(as_wish(call.registry_check.login))
-                if login is None:
+                credentials = read_wish(as_wish(call.registry_check.login))
+                if credentials is None:
                     raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
-                await asyncio.to_thread(check_login, login)
-                await _say(stream, calls.RelayOutput(result=calls.RelayResult()))
+                await asyncio.to_thread(check_login, credentials)
+                await _send(stream, calls.RelayOutput(result=calls.RelayResult()))
             case "image_import":
                 changes = list(call.image_import.changes)
-                wish = {
+                job = {
                     "work": "import",
                     "reference": call.image_import.reference,
                     "changes": changes,
                     "platform": call.image_import.platform,
                 }
-                await self._serve_image_work(stream, {**wish, **scope})
+                await self._serve_image_job(stream, {**job, **scope})
             case "image_build":
                 await self._builds.serve(stream, scope)
             case kind if kind in KINDS:
@@ -162,26 +162,26 @@ class RelayServer:
     # ---- logs --------------------------------------------------------------------------------------
 
     async def _serve_logs(self, call: calls.LogsCall, stream: _Stream) -> None:
-        caller = ClientStream(stream)
+        client = ClientStream(stream)
         listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
-        passing = asyncio.create_task(self._pass_logs_on(call, caller), name="logs-lines")
+        forwarding = asyncio.create_task(self._forward_logs(call, client), name="logs-lines")
         try:
             # A client may disconnect while it is following a task that writes nothing.
-            await asyncio.wait({listening, passing}, return_when=asyncio.FIRST_COMPLETED)
-            if passing.done():
-                passing.result()
-                await caller.say(calls.RelayOutput(result=calls.RelayResult()))
-                await caller.finish(listening)
+            await asyncio.wait({listening, forwarding}, return_when=asyncio.FIRST_COMPLETED)
+            if forwarding.done():
+                forwarding.result()
+                await client.send(calls.RelayOutput(result=calls.RelayResult()))
+                await client.finish(listening)
         finally:
             listening.cancel()
-            passing.cancel()
-            await asyncio.gather(listening, passing, return_exceptions=True)
+            forwarding.cancel()
+            await asyncio.gather(listening, forwarding, return_exceptions=True)
 
-    async def _pass_logs_on(self, call: calls.LogsCall, caller: ClientStream) -> None:
+    async def _forward_logs(self, call: calls.LogsCall, client: ClientStream) -> None:
         if not call.options.follow:
-            async for lines in in_order([self._lines_of(task_id, call.options) for task_id in call.task_ids]):
+            async for lines in merge_by_time([self._task_lines(task_id, call.options) for task_id in call.task_ids]):
                 for batch in log_batches(lines):
-                    await caller.say(calls.RelayOutput(log_lines=batch))
+                    await client.send(calls.RelayOutput(log_lines=batch))
             return
         queue: asyncio.Queue[calls.LogLines | None] = asyncio.Queue(LOG_QUEUE_CHUNKS)
         async with asyncio.TaskGroup() as group:
@@ -193,23 +193,23 @@ class RelayServer:
                 if chunk is None:
                     ended += 1
                 else:
-                    await caller.say(calls.RelayOutput(log_lines=chunk))
+                    await client.send(calls.RelayOutput(log_lines=chunk))
 
     async def _read_log(
         self, task_id: str, options: calls.LogsOptions, queue: asyncio.Queue[calls.LogLines | None]
     ) -> None:
-        async for lines in self._lines_of(task_id, options):
+        async for lines in self._task_lines(task_id, options):
             for batch in log_batches(lines):
                 await queue.put(batch)
         await queue.put(None)
 
-    async def _lines_of(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:
+    async def _task_lines(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:
         """Yields a task's log lines in chunks."""
         controller = self._controllers.get(task_id)
-        over = controller.output_over if controller is not None else None
+        output_closed = controller.output_closed if controller is not None else None
         task = controller.task if controller is not None else None
-        path = self._preparation.log_path(task_id)
-        async for records in container_logs.stream_records(path, options, over):
+        path = self._preparer.log_path(task_id)
+        async for records in container_logs.stream_records(path, options, output_closed):
             yield [
                 calls.LogLine(
                     task_id=task_id,
@@ -226,30 +226,30 @@ class RelayServer:
 
     # ---- images ------------------------------------------------------------------------------------
 
-    async def _serve_image_work(self, stream: _Stream, wish: dict[str, object]) -> None:
+    async def _serve_image_job(self, stream: _Stream, job: dict[str, object]) -> None:
         """Saves the upload to a file, runs the job in a worker process and streams its progress and result."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The worker starts up while the upload is being received.
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="upload-") as upload:
-                await _say(stream, calls.RelayOutput(ready=True))
+                await _send(stream, calls.RelayOutput(ready=True))
                 await _receive_upload(stream, upload.fileno())
-                wish = {**wish, "root": str(self._images.root), "upload": upload.name}
-                async for event in events_of(worker, wish):
-                    await self._tell_image_event(stream, event)
+                job = {**job, "root": str(self._images.root), "upload": upload.name}
+                async for event in events_of(worker, job):
+                    await self._forward_image_event(stream, event)
 
     async def _serve_image_save(self, call: calls.ImageSaveCall, stream: _Stream) -> None:
         """Streams an image archive to the client while a worker process writes it."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         async with self._workers.worker() as worker, archive_pipe(self._scratch) as (path, reader):
 
-            async def pass_on() -> None:
+            async def forward() -> None:
                 async for data in pieces(reader):
-                    await _say(stream, calls.RelayOutput(data=data))
+                    await _send(stream, calls.RelayOutput(data=data))
 
-            passing = asyncio.create_task(pass_on(), name="image-save")
+            forwarding = asyncio.create_task(forward(), name="image-save")
             try:
-                wish: dict[str, object] = {
+                job: dict[str, object] = {
                     "work": "save",
                     "references": list(call.references),
                     "leave_out": list(call.chains_here)[: defaults.FETCH_CHAINS_MAX],
@@ -257,13 +257,13 @@ class RelayServer:
                     "root": str(self._images.root),
                     "archive": path,
                 }
-                async for event in events_of(worker, wish):
+                async for event in events_of(worker, job):
                     if "images" in event:
-                        await passing  # Send the whole archive before the result.
-                    await self._tell_image_event(stream, event)
+                        await forwarding  # Send the whole archive before the result.
+                    await self._forward_image_event(stream, event)
             finally:
-                passing.cancel()
-                await asyncio.gather(passing, return_exceptions=True)
+                forwarding.cancel()
+                await asyncio.gather(forwarding, return_exceptions=True)
 
     async def _serve_fetch(self, call: calls.ImageFetchCall, stream: _Stream) -> None:
         """Fetches an image from another node and reports the progress."""
@@ -271,7 +271,7 @@ class RelayServer:
         try:
             while not (await asyncio.wait({fetching}, timeout=defaults.TRANSFER_PROGRESS_MS / 1000))[0]:
                 if transfer := self._peers.transfers.get(call.image_id):
-                    await _say(stream, calls.RelayOutput(image_transfer=transfer))
+                    await _send(stream, calls.RelayOutput(image_transfer=transfer))
             await fetching
         finally:
             fetching.cancel()
@@ -279,35 +279,37 @@ class RelayServer:
             # The user chose this image, so it replaces even one that was tagged later on this node.
             await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
         fetched = image_summary(self._images.resolve(call.image_id), self._node)
-        await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
+        await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
 
     async def _serve_prune(self, call: calls.ImagePruneCall, stream: _Stream) -> None:
         """Removes unused images or build cache entries, and reports progress because that can be slow."""
         work = self._collection.prune_build_cache() if call.only_build_cache else self._collection.prune(named=call.all)
         pruning = asyncio.create_task(work, name="image-prune")
         try:
-            while not (await asyncio.wait({pruning}, timeout=PRUNE_TELL_S))[0]:
+            while not (await asyncio.wait({pruning}, timeout=PRUNE_PROGRESS_S))[0]:
                 progress = calls.BuildProgress(text=f"{self._node.hostname}: {self._collection.so_far}")
-                await _say(stream, calls.RelayOutput(build_progress=progress))
-            gone = await pruning
+                await _send(stream, calls.RelayOutput(build_progress=progress))
+            removed = await pruning
         finally:
             pruning.cancel()
-        pruned = calls.ImagePruneResult(untagged=gone.untagged, deleted=gone.deleted, freed_bytes=gone.freed_bytes)
-        await _say(stream, calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
+        pruned = calls.ImagePruneResult(
+            untagged=removed.untagged, deleted=removed.deleted, freed_bytes=removed.freed_bytes
+        )
+        await _send(stream, calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
 
-    async def _tell_image_event(self, stream: _Stream, event: dict[str, object]) -> None:
+    async def _forward_image_event(self, stream: _Stream, event: dict[str, object]) -> None:
         if "progress" in event:
             progress = calls.BuildProgress(text=str(event["progress"]))
-            await _say(stream, calls.RelayOutput(build_progress=progress))
+            await _send(stream, calls.RelayOutput(build_progress=progress))
         elif "transfer" in event:
-            await _say(stream, calls.RelayOutput(image_transfer=transfer_of(event)))
+            await _send(stream, calls.RelayOutput(image_transfer=transfer_of(event)))
         elif "error" in event:
             raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
         elif "images" in event:
             ids = event["images"]
             assert isinstance(ids, list)
-            made = [image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids]
-            await _say(stream, calls.RelayOutput(result=calls.RelayResult(images=made)))
+            images = [image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids]
+            await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=images)))
 
 
 async def _receive_upload(stream: _Stream, descriptor: int) -> None:
@@ -332,5 +334,5 @@ async def _until_cancelled(stream: _Stream) -> None:
             return
 
 
-async def _say(stream: _Stream, output: calls.RelayOutput) -> None:
+async def _send(stream: _Stream, output: calls.RelayOutput) -> None:
     await stream.write(dispatcher.RelayUp(output=output))

@@ -18,14 +18,14 @@ from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.completions import Completions
-from orch_agent.task.dependencies import Needs
-from orch_agent.task.draining import Departure
-from orch_agent.task.health import HealthView, next_view
+from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.draining import ConnectionDrain
+from orch_agent.task.health import HealthView, run_next_probe
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
-from orch_agent.task.preparation import Preparation, PreparedTask
+from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
-from orch_agent.task.status import OOM_REMARK, StatusTracker, exit_failure, now_ms
+from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure, now_ms
 from orch_agent.task.stopping import send_signal, terminate, thaw
 from orch_model.support import logs
 from orch_proto import defaults
@@ -44,7 +44,7 @@ class TaskContext:
 
     node_id: str
     runtime: Runtime
-    preparation: Preparation
+    preparer: TaskPreparer
     records: TaskRecords
     completions: Completions
     report: Callable[[str, types.TaskStatus], None]
@@ -55,52 +55,52 @@ class TaskController:
 
     Args:
         task: the task as assigned.
-        around: the shared dependencies.
+        context: the shared dependencies.
         record: the task's saved record after an agent restart. None for a new task.
-        found: the task's existing container after an agent restart.
+        existing: the task's existing container after an agent restart.
     """
 
     def __init__(
         self,
         task: objects.Task,
-        around: TaskContext,
+        context: TaskContext,
         *,
         record: TaskRecord | None = None,
-        found: ContainerView | None = None,
+        existing: ContainerView | None = None,
     ) -> None:
         self.task = task
         #: When this process learned of the task, on the monotonic clock.
         self.known_since_s = time.monotonic()
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
-        self.tracker = StatusTracker(task, around.node_id, around.report, record=record, found=found)
+        self.tracker = StatusTracker(task, context.node_id, context.report, record=record, existing=existing)
         self.status = self.tracker.status
         self.health = HealthView()
-        self.output_over = asyncio.Event()
+        self.output_closed = asyncio.Event()
         self.prepared: PreparedTask | None = None
-        self.is_put_away = False
-        self.departure = Departure()
+        self.is_cleaned_up = False
+        self.drain = ConnectionDrain()
         self._kill_reason: TaskFailure | None = None
         self._is_written = True
-        self._around = around
-        self._found = found
-        self._needs: Needs | None = record.needs if record is not None else None
+        self._context = context
+        self._existing = existing
+        self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         self._desired_changed = asyncio.Event()
-        self._started = found is not None
+        self._started = existing is not None
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
 
     # ---- queries and events ------------------------------------------------------------------------
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the task has reached a final state."""
         return self.status.state >= types.TASK_STATE_COMPLETE
 
     @property
-    def needs(self) -> Needs:
+    def dependencies(self) -> TaskDependencies:
         """The networks, secrets and configs that the task uses."""
-        return self._needs if self._needs is not None else self._around.preparation.needs(self.task)
+        return self._dependencies if self._dependencies is not None else self._context.preparer.dependencies(self.task)
 
-    def as_it_is(self) -> objects.Task:
+    def snapshot(self) -> objects.Task:
         """Returns a copy of the task with its current status."""
         task = objects.Task()
         task.CopyFrom(self.task)
@@ -119,28 +119,28 @@ class TaskController:
         self.task = task
         self._desired_changed.set()
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Stops the task because it is no longer assigned."""
-        gone = objects.Task()
-        gone.CopyFrom(self.task)
-        gone.desired_state = types.TASK_STATE_REMOVE
-        self.departure.mark_drained(at_once=True)
-        self.update(gone)
+        removed = objects.Task()
+        removed.CopyFrom(self.task)
+        removed.desired_state = types.TASK_STATE_REMOVE
+        self.drain.mark_drained(at_once=True)
+        self.update(removed)
 
     async def kill(self, reason: TaskFailure) -> None:
         """Kills the container without a grace period; the task fails with `reason`."""
         self._kill_reason = reason
-        await send_signal(self._around.runtime, self.task.id, signal.SIGKILL)
+        await send_signal(self._context.runtime, self.task.id, signal.SIGKILL)
 
-    def forget_needs(self) -> None:
+    def drop_dependencies(self) -> None:
         """Drops a finished task's secrets. A local replacement needs them until a leader acknowledges the exit."""
-        self._needs = Needs()
-        self._around.records.forget_needs(self.task.id)
+        self._dependencies = TaskDependencies()
+        self._context.records.drop_dependencies(self.task.id)
 
-    def container_ended(self, end: ContainerExit) -> None:
+    def container_exited(self, exit_status: ContainerExit) -> None:
         """Records the container's exit."""
         if not self._exit.done():
-            self._exit.set_result(end)
+            self._exit.set_result(exit_status)
 
     def container_vanished(self) -> None:
         """Records an unknown exit status for a started container that the runtime no longer has."""
@@ -151,36 +151,36 @@ class TaskController:
 
     async def run(self) -> None:
         """Runs the task to a final state, then cleans up everything except its log and record."""
-        if self.is_over:
+        if self.is_finished:
             # The previous agent may have died after recording the final state but before releasing the address.
-            self._around.preparation.release_network(self.task)
-            self.output_over.set()
-            self._around.report(self.task.id, self.status)
+            self._context.preparer.release_network(self.task)
+            self.output_closed.set()
+            self._context.report(self.task.id, self.status)
             await self._clean_up()
             return
         try:
-            await self._live()
+            await self._run_life_cycle()
         except TaskFailure as failure:
-            self._end_badly(failure)
+            self._fail(failure)
         except (LinkLost, LinkRefused) as error:
-            self._end_badly(TaskFailure(str(error), types.FAILURE_REASON_START))
+            self._fail(TaskFailure(str(error), types.FAILURE_REASON_START))
         except OSError as error:
-            self._end_badly(TaskFailure(f"cannot write the task's files: {error}", types.FAILURE_REASON_START))
+            self._fail(TaskFailure(f"cannot write the task's files: {error}", types.FAILURE_REASON_START))
         except Exception as error:
-            self._log.exception("task.defect", error)
-            self._end_badly(TaskFailure(f"the agent failed: {error!r}", types.FAILURE_REASON_START))
+            self._log.exception("task.controller_failed", error)
+            self._fail(TaskFailure(f"the agent failed: {error!r}", types.FAILURE_REASON_START))
         finally:
-            self.output_over.set()
+            self.output_closed.set()
         await self._clean_up()
 
-    async def _live(self) -> None:
-        if self.task.HasField("job_iteration") and self.task.id in self._around.completions:
-            self._end(types.TASK_STATE_COMPLETE, "finished before the node restarted")
+    async def _run_life_cycle(self) -> None:
+        if self.task.HasField("job_iteration") and self.task.id in self._context.completions:
+            self._finish(types.TASK_STATE_COMPLETE, "finished before the node restarted")
             return
-        if self._found is None:
+        if self._existing is None:
             if self._was_about_to_start():
-                if self._unwanted():
-                    self._end(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
+                if self._should_stop():
+                    self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
                     return
                 self.prepared = await self._prepare()
                 await self._start_container()
@@ -190,53 +190,53 @@ class TaskController:
                     "the node lost the container (the node or its runtime was restarted); its exit status is unknown",
                     types.FAILURE_REASON_LOST,
                 )
-            elif await self._get_ready():
+            elif await self._prepare_and_wait():
                 await self._start()
             else:
                 return
-        elif self._found.exit is not None:
-            if self._unwanted():
-                self.tracker.note_exit(self._found.exit)
-                self._end(types.TASK_STATE_SHUTDOWN, "stopped")
+        elif self._existing.exit is not None:
+            if self._should_stop():
+                self.tracker.record_exit(self._existing.exit)
+                self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
                 return
-            self.container_ended(self._found.exit)
+            self.container_exited(self._existing.exit)
         await self._watch()
 
-    async def _get_ready(self) -> bool:
+    async def _prepare_and_wait(self) -> bool:
         """Prepares the task and waits until its desired state is RUNNING. Returns False if it was stopped first."""
-        if self._needs is None:
-            self._needs = self._around.preparation.needs(self.task)
-            self._around.records.write_task(self.task, self._needs)
+        if self._dependencies is None:
+            self._dependencies = self._context.preparer.dependencies(self.task)
+            self._context.records.write_task(self.task, self._dependencies)
         self.tracker.advance(types.TASK_STATE_ACCEPTED, "accepted")
-        if self._unwanted():
-            self._end(types.TASK_STATE_SHUTDOWN, "stopped before it was prepared")
+        if self._should_stop():
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was prepared")
             return False
         self.tracker.advance(types.TASK_STATE_PREPARING, "preparing")
-        self.prepared = await self._unless_unwanted(self._prepare())
+        self.prepared = await self._run_until_stopped(self._prepare())
         if self.prepared is None:
-            self._end(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
             return False
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         while self.task.desired_state < types.TASK_STATE_RUNNING:
             self._desired_changed.clear()
             await self._desired_changed.wait()
-        if self._unwanted():
-            self._end(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
+        if self._should_stop():
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
         return True
 
     async def _prepare(self) -> PreparedTask:
         # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
         # preparation must produce the same result.
-        assert self._needs is not None
-        return await self._around.preparation.prepare(self.task, self._needs)
+        assert self._dependencies is not None
+        return await self._context.preparer.prepare(self.task, self._dependencies)
 
     async def _start(self) -> None:
         assert self.prepared is not None
         self.status.ports.extend(ports_in_host_mode(self.task))
         self.tracker.advance(types.TASK_STATE_STARTING, "starting")
         # From here on, a restarted agent must look for the container regardless of what the leader knows.
-        self._around.records.write_status(self.task.id, self.status)
+        self._context.records.write_status(self.task.id, self.status)
         await self._start_container()
 
     def _was_about_to_start(self) -> bool:
@@ -249,13 +249,13 @@ class TaskController:
     async def _start_container(self) -> None:
         assert self.prepared is not None
         try:
-            started = await self._around.runtime.run(self.task.id, self.prepared.request)
+            started = await self._context.runtime.run(self.task.id, self.prepared.request)
         except (InvalidConfig, LinkRefused) as error:
             raise TaskFailure(f"cannot start: {error}", types.FAILURE_REASON_START) from error
         self._started = True
         self.tracker.warnings = started.warnings
         if started.exit is not None:
-            self.container_ended(started.exit)
+            self.container_exited(started.exit)
         self.status.container.CopyFrom(
             types.ContainerStatus(
                 container_id=self.task.id, pid=started.pid, started_at_unix_ms=started.started_at_unix_ms or now_ms()
@@ -265,22 +265,22 @@ class TaskController:
     async def _watch(self) -> None:
         """Monitors the container until it exits, becomes unhealthy or must stop."""
         if self.prepared is None:
-            self.prepared = await self._around.preparation.recall(self.task)
+            self.prepared = await self._context.preparer.adopt(self.task)
         if self.status.state < types.TASK_STATE_RUNNING:
-            await self._unless_unwanted(self._after_start())
-        if self.prepared.health is None and not self._unwanted():
-            self._running("started")
-        elif self.status.state == types.TASK_STATE_STARTING and not self._unwanted():
+            await self._run_until_stopped(self._run_post_start_hooks())
+        if self.prepared.health is None and not self._should_stop():
+            self._mark_running("started")
+        elif self.status.state == types.TASK_STATE_STARTING and not self._should_stop():
             self.status.message = "starting: waiting for the health check to pass"
             self.tracker.report()
         probing = asyncio.get_running_loop().create_task(self._probe_health())
-        wanted = asyncio.get_running_loop().create_task(self._until_unwanted())
-        limiting = asyncio.get_running_loop().create_task(self._keep_limits())
+        stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
+        limiting = asyncio.get_running_loop().create_task(self._sync_limits())
         try:
-            waiting: set[asyncio.Future[Any]] = {self._exit, probing, wanted}
+            waiting: set[asyncio.Future[Any]] = {self._exit, probing, stop_requested}
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if self._exit in done:
-                self._ended_by_itself(self._exit.result())
+                self._handle_exit(self._exit.result())
             elif probing in done:
                 probing.result()
                 await self._stop()
@@ -291,31 +291,31 @@ class TaskController:
                 )
             else:
                 await self._stop()
-                self._end(types.TASK_STATE_SHUTDOWN, "stopped")
+                self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
         finally:
-            for doing in (probing, wanted, limiting):
-                doing.cancel()
+            for job in (probing, stop_requested, limiting):
+                job.cancel()
 
-    async def _after_start(self) -> None:
+    async def _run_post_start_hooks(self) -> None:
         """Runs the post_start hooks, which must succeed before the task counts as running."""
         hooks = self.task.spec.container.post_start
         try:
-            await run_hooks(self._around.runtime, self.task.id, "post_start", hooks, defaults.HOOK_TIMEOUT_MS / 1000)
+            await run_hooks(self._context.runtime, self.task.id, "post_start", hooks, defaults.HOOK_TIMEOUT_MS / 1000)
         except TaskFailure:
             if not await self._has_exited():  # If the container has exited, its status is more informative.
                 await self._stop()
                 raise
 
-    async def _keep_limits(self) -> None:
+    async def _sync_limits(self) -> None:
         """Applies changes of the task's resource limits to the running container."""
         while True:
             while self.task.limits_version == self.status.limits.version:
                 self._desired_changed.clear()
                 await self._desired_changed.wait()
-            self.status.limits.CopyFrom(await set_limits(self._around.runtime, self.task))
+            self.status.limits.CopyFrom(await set_limits(self._context.runtime, self.task))
             if not self.status.limits.error:
                 self.tracker.set_message("limits changed", self.tracker.notice())
-            self._around.records.note_status(self.task.id, self.status)
+            self._context.records.try_write_status(self.task.id, self.status)
             self.tracker.report()
 
     # ---- health ------------------------------------------------------------------------------------
@@ -331,120 +331,120 @@ class TaskController:
             self.health = HealthView(types.HEALTH_STATE_HEALTHY)
         while True:
             before = self.health.state
-            self.health = await next_view(
-                self._around.runtime,
+            self.health = await run_next_probe(
+                self._context.runtime,
                 self.task.id,
                 plan,
                 self.health,
                 age_s=self.tracker.age_s,
                 is_paused=lambda: self.tracker.paused,
             )
-            self.tracker.note_health(self.health)
+            self.tracker.record_health(self.health)
             if self.health.state == types.HEALTH_STATE_UNHEALTHY:
                 self.tracker.report()  # Takes the task out of load balancing while it is being stopped.
                 return
             if self.health.state == types.HEALTH_STATE_HEALTHY and before != types.HEALTH_STATE_HEALTHY:
-                self._running("healthy")
+                self._mark_running("healthy")
 
     # ---- stopping ----------------------------------------------------------------------------------
 
-    def _unwanted(self) -> bool:
+    def _should_stop(self) -> bool:
         return self.task.desired_state > types.TASK_STATE_RUNNING
 
-    async def _until_unwanted(self) -> None:
-        while not self._unwanted():
+    async def _wait_for_stop_request(self) -> None:
+        while not self._should_stop():
             self._desired_changed.clear()
             await self._desired_changed.wait()
 
-    async def _unless_unwanted(self, work: Coroutine[Any, Any, _T]) -> _T | None:
+    async def _run_until_stopped(self, work: Coroutine[Any, Any, _T]) -> _T | None:
         """Returns the result of `work`, or cancels it and returns None if the task must stop first."""
-        doing = asyncio.get_running_loop().create_task(work)
-        unwanted = asyncio.get_running_loop().create_task(self._until_unwanted())
+        job = asyncio.get_running_loop().create_task(work)
+        stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
         try:
-            await asyncio.wait({doing, unwanted}, return_when=asyncio.FIRST_COMPLETED)
-            return doing.result() if doing.done() else None
+            await asyncio.wait({job, stop_requested}, return_when=asyncio.FIRST_COMPLETED)
+            return job.result() if job.done() else None
         finally:
-            unwanted.cancel()
-            if not doing.done():
-                doing.cancel()
-                await asyncio.wait({doing})
+            stop_requested.cancel()
+            if not job.done():
+                job.cancel()
+                await asyncio.wait({job})
 
     async def _stop(self) -> None:
         """Drains connections and stops the container. Returns once it has exited."""
         assert self.prepared is not None
-        if self._needs is not None and self._unwanted():
+        if self._dependencies is not None and self._should_stop():
             # Lets a restarted agent recognise the exit as a requested stop.
-            self._around.records.write_task(self.task, self._needs)
-        if await self._ended_while_leaving(self.prepared.stop_delay_s):
+            self._context.records.write_task(self.task, self._dependencies)
+        if await self._exited_while_draining(self.prepared.stop_delay_s):
             return
         if self.tracker.paused:
-            await thaw(self._around.runtime, self.task.id)
-        self.tracker.note_exit(
-            await terminate(self._around.runtime, self.task, self.prepared, self._exit, pid=self.status.container.pid)
+            await thaw(self._context.runtime, self.task.id)
+        self.tracker.record_exit(
+            await terminate(self._context.runtime, self.task, self.prepared, self._exit, pid=self.status.container.pid)
         )
 
-    async def _ended_while_leaving(self, longest_s: float) -> bool:
+    async def _exited_while_draining(self, timeout_s: float) -> bool:
         """Drains a task that receives traffic, and returns whether its container exited in the meantime."""
         if self.status.state < types.TASK_STATE_RUNNING or self.tracker.paused or not self.task.networks:
             return False
-        leaving = asyncio.get_running_loop().create_task(self.departure.wait(self.status.container.pid))
+        draining = asyncio.get_running_loop().create_task(self.drain.wait(self.status.container.pid))
         try:
-            waiting: set[asyncio.Future[Any]] = {self._exit, leaving}
-            await asyncio.wait(waiting, timeout=longest_s, return_when=asyncio.FIRST_COMPLETED)
+            waiting: set[asyncio.Future[Any]] = {self._exit, draining}
+            await asyncio.wait(waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            leaving.cancel()
+            draining.cancel()
         return await self._has_exited()
 
     async def _has_exited(self) -> bool:
         await asyncio.wait({self._exit}, timeout=0)
         if not self._exit.done():
             return False
-        self.tracker.note_exit(self._exit.result())
+        self.tracker.record_exit(self._exit.result())
         return True
 
     # ---- states ------------------------------------------------------------------------------------
 
-    def _running(self, message: str) -> None:
+    def _mark_running(self, message: str) -> None:
         if self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())
-            self._around.records.note_status(self.task.id, self.status)
+            self._context.records.try_write_status(self.task.id, self.status)
 
-    def _ended_by_itself(self, end: ContainerExit) -> None:
-        self.tracker.note_exit(end)
-        if failure := exit_failure(end):
-            self._end_badly(self._kill_reason or failure)
+    def _handle_exit(self, exit_status: ContainerExit) -> None:
+        self.tracker.record_exit(exit_status)
+        if failure := exit_failure(exit_status):
+            self._fail(self._kill_reason or failure)
         else:
-            self._end(types.TASK_STATE_COMPLETE, "finished", OOM_REMARK if end.oom_killed else "")
+            self._finish(types.TASK_STATE_COMPLETE, "finished", OOM_NOTICE if exit_status.oom_killed else "")
 
-    def _end_badly(self, failure: TaskFailure) -> None:
+    def _fail(self, failure: TaskFailure) -> None:
         failed = self.status.state >= types.TASK_STATE_STARTING
         state = types.TASK_STATE_FAILED if failed else types.TASK_STATE_REJECTED
         self.status.error = str(failure)
         self.status.reason = failure.reason
-        self._end(state, "failed" if failed else "rejected")
+        self._finish(state, "failed" if failed else "rejected")
 
-    def _end(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
+    def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         # Detach before reporting, so that the next task with this address attaches afterwards.
-        self._around.preparation.release_network(self.task)
+        self._context.preparer.release_network(self.task)
         self.tracker.advance(state, message, notice)
-        self._is_written = self._around.records.note_status(self.task.id, self.status)
+        self._is_written = self._context.records.try_write_status(self.task.id, self.status)
 
     async def _clean_up(self) -> None:
         """Removes the container and its root file system. The log and record stay while the task is assigned."""
         if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
-            await asyncio.to_thread(self._around.completions.add, self.task.id)
+            await asyncio.to_thread(self._context.completions.add, self.task.id)
         while not self._is_written:
             # Until the status is saved, the container is the only record of how the task ended.
             await asyncio.sleep(RECORD_RETRY_S)
-            self._is_written = self._around.records.note_status(self.task.id, self.status)
+            self._is_written = self._context.records.try_write_status(self.task.id, self.status)
         for attempt in range(5):
             try:
-                await self._around.runtime.delete(self.task.id)
+                await self._context.runtime.delete(self.task.id)
                 break
             except LinkLost:
                 continue
             except LinkRefused as error:
                 self._log.warning("container.not_deleted", why=str(error), attempt=attempt)
                 await asyncio.sleep(0.2 * (attempt + 1))
-        await self._around.preparation.release(self.task)
-        self.is_put_away = True
+        await self._context.preparer.release(self.task)
+        self.is_cleaned_up = True

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from orch_agent.assignments import Holdings
+from orch_agent.assignments import AssignedObjects
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class TaskDependencies:
     """The objects that a task refers to, by ID. Objects that were not delivered are omitted."""
 
     networks: Mapping[str, objects.Network] = field(default_factory=dict)
@@ -22,38 +22,38 @@ class Needs:
     configs: Mapping[str, objects.Config] = field(default_factory=dict)
 
 
-def needs_of(task: objects.Task, held: Holdings) -> Needs:
+def select_dependencies(task: objects.Task, assigned: AssignedObjects) -> TaskDependencies:
     """Selects a task's dependencies from the node's assignments."""
     networks = [attachment.network_id for attachment in task.networks]
     secrets = [reference.secret_id for reference in task.spec.container.secrets]
     configs = [use.config_id for use in task.spec.container.configs]
-    return Needs(
-        networks={key: held.networks[key] for key in networks if key in held.networks},
-        secrets={key: held.secrets[key] for key in secrets if key in held.secrets},
-        configs={key: held.configs[key] for key in configs if key in held.configs},
+    return TaskDependencies(
+        networks={key: assigned.networks[key] for key in networks if key in assigned.networks},
+        secrets={key: assigned.secrets[key] for key in secrets if key in assigned.secrets},
+        configs={key: assigned.configs[key] for key in configs if key in assigned.configs},
     )
 
 
-def to_bytes(needs: Needs) -> bytes:
+def to_bytes(dependencies: TaskDependencies) -> bytes:
     """Serialises dependencies as an assignment set."""
-    kept = dispatcher.AssignmentSet()
-    for network in needs.networks.values():
-        kept.changes.add().assignment.network.CopyFrom(network)
-    for secret in needs.secrets.values():
-        kept.changes.add().assignment.secret.CopyFrom(secret)
-    for config in needs.configs.values():
-        kept.changes.add().assignment.config.CopyFrom(config)
-    return kept.SerializeToString()
+    message = dispatcher.AssignmentSet()
+    for network in dependencies.networks.values():
+        message.changes.add().assignment.network.CopyFrom(network)
+    for secret in dependencies.secrets.values():
+        message.changes.add().assignment.secret.CopyFrom(secret)
+    for config in dependencies.configs.values():
+        message.changes.add().assignment.config.CopyFrom(config)
+    return message.SerializeToString()
 
 
-def from_bytes(data: bytes) -> Needs:
+def from_bytes(data: bytes) -> TaskDependencies:
     """Parses the output of `to_bytes`.
 
     Raises:
         google.protobuf.message.DecodeError: the data is not valid.
     """
     items = [change.assignment for change in dispatcher.AssignmentSet.FromString(data).changes]
-    return Needs(
+    return TaskDependencies(
         networks={item.network.id: item.network for item in items if item.HasField("network")},
         secrets={item.secret.id: item.secret for item in items if item.HasField("secret")},
         configs={item.config.id: item.config for item in items if item.HasField("config")},

@@ -10,7 +10,7 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-_LOOK_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 #: A socket table larger than this is assumed to contain connections.
 _TABLE_BYTES: Final = 1 << 20
 _LISTEN: Final = "0A"
@@ -18,17 +18,17 @@ _LISTEN: Final = "0A"
 _OPEN: Final = frozenset({"01", "03", "04", "08", "09", "0B"})
 
 
-class Departure:
+class ConnectionDrain:
     """Tracks whether a task has been drained and may be stopped."""
 
     def __init__(self) -> None:
-        self._free = asyncio.Event()
+        self._drained = asyncio.Event()
         self._at_once = False
 
     def mark_drained(self, *, at_once: bool) -> None:
         """Records that the task gets no new connections. With ``at_once``, existing ones need not finish."""
         self._at_once = self._at_once or at_once
-        self._free.set()
+        self._drained.set()
 
     async def wait(self, pid: int) -> None:
         """Waits until the task may be stopped. The caller must apply a timeout.
@@ -36,9 +36,9 @@ class Departure:
         Args:
             pid: a process in the task's network namespace.
         """
-        await self._free.wait()
-        while not self._at_once and await asyncio.to_thread(has_clients, pid):  # noqa: ASYNC110 -- the kernel tells nobody
-            await asyncio.sleep(_LOOK_S)
+        await self._drained.wait()
+        while not self._at_once and await asyncio.to_thread(has_clients, pid):  # noqa: ASYNC110 -- there is no event to wait for
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def has_clients(pid: int) -> bool:

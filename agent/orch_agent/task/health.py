@@ -39,13 +39,13 @@ class HealthView:
 
 
 def plan_health(
-    wanted: types.HealthConfig, image: HealthCheck | None, image_shell: tuple[str, ...] | None
+    config: types.HealthConfig, image: HealthCheck | None, image_shell: tuple[str, ...] | None
 ) -> HealthPlan | None:
     """Merges a service's health check with its image's. Returns None if there is none or it is disabled.
 
     As in Docker, a service that sets only the timing keeps the image's test.
     """
-    test = tuple(wanted.test) or (image.test if image else ())
+    test = tuple(config.test) or (image.test if image else ())
     if not test or test[0] == "NONE":
         return None
     if test[0] == "CMD":
@@ -56,8 +56,8 @@ def plan_health(
         command = test
 
     def seconds(field: str, from_image: float | None, default_ms: int) -> float:
-        if wanted.HasField(field):  # type: ignore[arg-type]  # the names below are fields
-            return float(getattr(wanted, field)) / 1000
+        if config.HasField(field):  # type: ignore[arg-type]  # the names below are fields
+            return float(getattr(config, field)) / 1000
         return from_image if from_image is not None else default_ms / 1000
 
     return HealthPlan(
@@ -65,8 +65,8 @@ def plan_health(
         interval_s=seconds("interval_ms", image.interval_s if image else None, defaults.HEALTH_INTERVAL_MS),
         timeout_s=seconds("timeout_ms", image.timeout_s if image else None, defaults.HEALTH_TIMEOUT_MS),
         retries=(
-            wanted.retries
-            if wanted.HasField("retries")
+            config.retries
+            if config.HasField("retries")
             else (image.retries if image else None) or defaults.HEALTH_RETRIES
         )
         or 1,
@@ -116,7 +116,7 @@ def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
     return plan.interval_s
 
 
-async def next_view(
+async def run_next_probe(
     runtime: Runtime,
     container_id: str,
     plan: HealthPlan,

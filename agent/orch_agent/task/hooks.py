@@ -11,7 +11,7 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 
 
-async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[types.Hook], longest_s: float) -> None:
+async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[types.Hook], timeout_s: float) -> None:
     """Runs hooks in order.
 
     Args:
@@ -19,20 +19,20 @@ async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[t
         task_id: the container's ID.
         kind: the hooks' key in the stack file, for error messages.
         hooks: the commands.
-        longest_s: the total timeout for all hooks.
+        timeout_s: the total timeout for all hooks.
 
     Raises:
         TaskFailure: a hook failed or timed out. The remaining hooks were skipped.
     """
-    ends_at = asyncio.get_running_loop().time() + longest_s
+    deadline = asyncio.get_running_loop().time() + timeout_s
     for hook in hooks:
         what = f"{kind}: {' '.join(hook.command)[:100]}"
-        left_s = max(ends_at - asyncio.get_running_loop().time(), 0.001)
+        remaining_s = max(deadline - asyncio.get_running_loop().time(), 0.001)
         try:
             result = await runtime.execute(
                 task_id,
                 hook.command,
-                timeout_s=left_s,
+                timeout_s=remaining_s,
                 max_output_bytes=defaults.HEALTH_OUTPUT_BYTES,
                 env=hook.env,
                 working_dir=hook.working_dir,
@@ -41,9 +41,9 @@ async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[t
         except (LinkLost, LinkRefused) as error:
             raise TaskFailure(f"{what}: {error}", types.FAILURE_REASON_START) from error
         if result.timed_out:
-            raise TaskFailure(f"{what}: timed out after {longest_s:g} s", types.FAILURE_REASON_START)
+            raise TaskFailure(f"{what}: timed out after {timeout_s:g} s", types.FAILURE_REASON_START)
         if result.exit_code:
-            said = result.output.strip()[-200:]
+            output = result.output.strip()[-200:]
             raise TaskFailure(
-                f"{what}: exit code {result.exit_code}" + (f": {said}" if said else ""), types.FAILURE_REASON_START
+                f"{what}: exit code {result.exit_code}" + (f": {output}" if output else ""), types.FAILURE_REASON_START
             )

@@ -33,8 +33,8 @@ def limits_of(task: objects.Task) -> LimitsPlan:
     Raises:
         InvalidConfig, TaskFailure: a limit is not valid.
     """
-    wanted = task.spec.resources
-    document = {**resources(wanted.limits, wanted.reservations), "pids": {"limit": pids_limit(wanted.limits)}}
+    spec = task.spec.resources
+    document = {**resources(spec.limits, spec.reservations), "pids": {"limit": pids_limit(spec.limits)}}
     return {**_NONE, **read_limits(ConfigReader(document, "resources"))}
 
 

@@ -12,14 +12,14 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_agent.assignments import Holdings
+from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.id_ranges import IdShift
 from orch_agent.image_jobs.registry_logins import login_of
 from orch_agent.network.port_conflicts import describe, try_ports
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.runtime import ContainerRequest
-from orch_agent.task.dependencies import Needs, needs_of
+from orch_agent.task.dependencies import TaskDependencies, select_dependencies
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup import files, mounts, process, userns
@@ -27,7 +27,7 @@ from orch_agent.task.setup.apparmor import AppArmor
 from orch_agent.task.setup.binds import BindSource
 from orch_agent.task.setup.container_config import container_config, log_options, stop_signal, user_of
 from orch_agent.task.setup.files import write_init_files
-from orch_agent.task.setup.privileges import check_policy, open_up
+from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
 from orch_images.errors import ImageError, ImageNotFound
@@ -73,102 +73,102 @@ class _Files:
     image: ImageInfo
     rootfs: OverlayRootfs
     mounts: tuple[mounts.OciMount, ...]
-    is_recalled: bool = False
+    is_adopted: bool = False
     id_shift: IdShift | None = None
     apparmor_profile: str = ""
 
 
-class Preparation:
+class TaskPreparer:
     """Sets up and releases the resources that tasks need on this node.
 
     Args:
         node: the node's values for templates.
-        held: returns the current assignments.
+        assigned: returns the current assignments.
         images, snapshots, volumes: the node's stores.
         mount_points: mounts images, and volumes with driver options.
         network: the link to the network process.
         records: provides each task's directory.
-        log_folder: the directory for container logs.
+        log_dir: the directory for container logs.
         host_gateway: the address that replaces ``host-gateway``.
         pull: pulls an image from its registry, with the cluster's credentials if there are any.
         fetch: fetches an image from another node by name and ID.
         policies: the privileges that this node allows.
-        own_folders: the directories that hold the daemon's state, keys and sockets.
+        daemon_dirs: the directories that hold the daemon's state, keys and sockets.
     """
 
     def __init__(
         self,
         *,
         node: NodeFacts,
-        held: Callable[[], Holdings],
+        assigned: Callable[[], AssignedObjects],
         images: ImageStore,
         snapshots: Snapshots,
         volumes: VolumeStore,
         mount_points: MountPoints,
         network: PacketLink,
         records: TaskRecords,
-        log_folder: Path,
+        log_dir: Path,
         host_gateway: str,
         pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
         fetch: Callable[[str, str], Awaitable[None]],
         policies: Collection[str] = (),
-        own_folders: Collection[str] = (),
+        daemon_dirs: Collection[str] = (),
     ) -> None:
         self._node = node
-        self._held = held
+        self._assigned_objects = assigned
         self._images = images
         self._snapshots = snapshots
         self._volumes = volumes
         self._mount_points = mount_points
         self._network = network
         self._records = records
-        self._log_folder = log_folder
+        self._log_dir = log_dir
         self._host_gateway = host_gateway
         self._pull = pull
         self._fetch = fetch
         self._apparmor = AppArmor()
         self._policies = policies
-        self._own_folders = own_folders
+        self._daemon_dirs = daemon_dirs
 
     def log_path(self, task_id: str) -> Path:
         """Returns the path of a task's current log file."""
-        return self._log_folder / task_id / "container.log"
+        return self._log_dir / task_id / "container.log"
 
-    def needs(self, task: objects.Task) -> Needs:
+    def dependencies(self, task: objects.Task) -> TaskDependencies:
         """Returns a task's dependencies from the current assignments."""
-        return needs_of(task, self._held())
+        return select_dependencies(task, self._assigned_objects())
 
-    async def prepare(self, task: objects.Task, needs: Needs) -> PreparedTask:
+    async def prepare(self, task: objects.Task, dependencies: TaskDependencies) -> PreparedTask:
         """Prepares a task. Idempotent for the same dependencies.
 
         Raises:
             TaskFailure: something that the task needs is missing or not valid.
         """
-        attaching = asyncio.get_running_loop().create_task(self._attach(task, needs))
+        attaching = asyncio.get_running_loop().create_task(self._attach(task, dependencies))
         try:
-            await self._bring_image(task)
+            await self._ensure_image(task)
             mounted = await self._mount_images(task) | await self._mount_volumes(task) | await self._mount_layer(task)
-            made = await asyncio.to_thread(self._prepare_files, task, needs, mounted)
+            prepared_files = await asyncio.to_thread(self._prepare_files, task, dependencies, mounted)
             netns_path = await attaching
         except BaseException:
             attaching.cancel()
             raise
-        return self._assemble(task, made, netns_path)
+        return self._assemble(task, prepared_files, netns_path)
 
-    async def recall(self, task: objects.Task) -> PreparedTask:
+    async def adopt(self, task: objects.Task) -> PreparedTask:
         """Rebuilds the settings needed to monitor and stop a container that is already running."""
         image = await asyncio.to_thread(self._resolve, task)
         return self._assemble(
-            task, _Files(image, OverlayRootfs(lower=(), upper="", work=""), (), is_recalled=True), None
+            task, _Files(image, OverlayRootfs(lower=(), upper="", work=""), (), is_adopted=True), None
         )
 
     def release_network(self, task: objects.Task) -> None:
         """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
         if task.networks or task.spec.container.namespaces.network != "host":
             detaching = asyncio.get_running_loop().create_task(
-                self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, repeat=True)
+                self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, retry=True)
             )
-            detaching.add_done_callback(_note_detach)
+            detaching.add_done_callback(_log_detach_failure)
 
     async def release(self, task: objects.Task) -> None:
         """Removes the task's secret files, root file system and anonymous volumes; its log and record stay."""
@@ -186,48 +186,50 @@ class Preparation:
 
     def sweep_logs(self, known: Collection[str]) -> None:
         """Removes the logs of tasks that the leader no longer knows."""
-        if self._log_folder.exists():
-            for folder in self._log_folder.iterdir():
-                if folder.name not in known:
-                    files.remove_task_files(folder)
+        if self._log_dir.exists():
+            for directory in self._log_dir.iterdir():
+                if directory.name not in known:
+                    files.remove_task_files(directory)
 
     def forget(self, task_id: str) -> None:
         """Removes the log of a task that is no longer assigned."""
-        files.remove_task_files(self._log_folder / task_id)
+        files.remove_task_files(self._log_dir / task_id)
 
-    async def _bring_image(self, task: objects.Task) -> None:
+    async def _ensure_image(self, task: objects.Task) -> None:
         """Obtains a missing image from its registry or from another node."""
         spec = task.spec.container
-        wanted = spec.image_digest or spec.image
-        is_local = "@" not in wanted and bool(spec.image_digest)
+        desired = spec.image_digest or spec.image
+        is_local = "@" not in desired and bool(spec.image_digest)
         if spec.pull_policy == "never":
             return
         try:
             self._check_policy(task)
             try:
-                await asyncio.to_thread(select, self._images, wanted, task_platform(task), best_only=True)
+                await asyncio.to_thread(select, self._images, desired, task_platform(task), best_only=True)
             except ImageNotFound:
                 if is_local:
-                    await self._fetch(spec.image, wanted)
+                    await self._fetch(spec.image, desired)
                 else:
-                    await self._pull_or_fetch(task, wanted)
+                    await self._pull_or_fetch(task, desired)
         except ImageError as error:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 
-    async def _pull_or_fetch(self, task: objects.Task, wanted: str) -> None:
+    async def _pull_or_fetch(self, task: objects.Task, desired: str) -> None:
         """Pulls an image. If that fails and the image is pinned by digest, fetches it from another node."""
         name = task.spec.container.image
         try:
-            await self._pull(wanted, login_of(name, task.stack_id, self._held().secrets.values()), task_platform(task))
+            await self._pull(
+                desired, login_of(name, task.stack_id, self._assigned_objects().secrets.values()), task_platform(task)
+            )
         except ImageError as error:
             with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do
-                await asyncio.to_thread(select, self._images, wanted, task_platform(task))
+                await asyncio.to_thread(select, self._images, desired, task_platform(task))
                 return
-            if "@" not in wanted:
+            if "@" not in desired:
                 raise
             try:
                 # Store it by digest only: a local tag would stop the next deploy from querying the registry.
-                await self._fetch(wanted, wanted)
+                await self._fetch(desired, desired)
             except ImageError:
                 raise error from None
             log.warning("image.registry_failed", image=name, why=str(error), instead="fetched from another node")
@@ -238,7 +240,7 @@ class Preparation:
         for mount in image_mounts(task.spec.container):
             holder = objects.Task(id=task.id, stack_id=task.stack_id)
             holder.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
-            await self._bring_image(holder)
+            await self._ensure_image(holder)
             image, layers = await asyncio.to_thread(self._use_image, holder)
             try:
                 mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
@@ -269,7 +271,7 @@ class Preparation:
 
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
         rules = self._records.policy
-        return check_policy(task, Policy.of(self._policies, rules.cluster, rules.node), self._node, self._own_folders)
+        return check_policy(task, Policy.of(self._policies, rules.cluster, rules.node), self._node, self._daemon_dirs)
 
     def _resolve(self, task: objects.Task) -> ImageInfo:
         spec = task.spec.container
@@ -283,18 +285,18 @@ class Preparation:
         self._images.mark_used(image.id)
         return image, self._images.lower_dirs(image)
 
-    def _prepare_files(self, task: objects.Task, needs: Needs, mounted: dict[str, Path]) -> _Files:
+    def _prepare_files(self, task: objects.Task, dependencies: TaskDependencies, mounted: dict[str, Path]) -> _Files:
         sources = self._check_policy(task)
         image, lower = self._use_image(task)
         binds = files.write_task_files(
-            self._records.folder(task.id),
+            self._records.directory(task.id),
             task,
             node=self._node,
             gateway=self._host_gateway,
-            secrets=needs.secrets,
-            configs=needs.configs,
+            secrets=dependencies.secrets,
+            configs=dependencies.configs,
         )
-        oci_mounts = mounts.make_mounts(
+        oci_mounts = mounts.build_mounts(
             task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources
         )
         upper, work = self._snapshots.prepare(task.id, mounted.get("/"))
@@ -312,7 +314,7 @@ class Preparation:
         )
 
     def _release_files(self, task: objects.Task) -> None:
-        files.remove_secret_files(self._records.folder(task.id))
+        files.remove_secret_files(self._records.directory(task.id))
         self._snapshots.remove(task.id)
         prefix = mounts.anonymous_prefix(task.id)
         for volume in self._volumes.list():
@@ -322,37 +324,38 @@ class Preparation:
 
     # ---- network and configuration -----------------------------------------------------------------
 
-    async def _attach(self, task: objects.Task, needs: Needs) -> str | None:
+    async def _attach(self, task: objects.Task, dependencies: TaskDependencies) -> str | None:
         mode = task.spec.container.namespaces.network
         if mode == "host":
             return None
-        await self._refuse_taken_ports(task)
+        await self._check_host_ports(task)
         addresses = [
             network_protocol.TaskAddress(attachment.network_id, *by_family(attachment.addresses))
             for attachment in task.networks
             if attachment.addresses
         ]
-        outward = [
+        external = [
             address.network_id
             for address in addresses
-            if address.network_id in needs.networks and not needs.networks[address.network_id].spec.internal
+            if address.network_id in dependencies.networks
+            and not dependencies.networks[address.network_id].spec.internal
         ]
-        wanted = network_protocol.Task(
+        desired = network_protocol.Task(
             task_id=task.id,
             networks=tuple(addresses),
-            default_network=outward[0] if outward else "",
+            default_network=external[0] if external else "",
             resolvers=tuple(task.spec.container.dns.nameservers),
             stack_id=task.stack_id,
         )
         try:
-            answer = await self._network.call(
-                network_protocol.OP_ATTACH, {"task": network_protocol.to_json(wanted)}, timeout_s=15.0, repeat=True
+            response = await self._network.call(
+                network_protocol.OP_ATTACH, {"task": network_protocol.to_json(desired)}, timeout_s=15.0, retry=True
             )
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
-        return network_protocol.read_attached(answer)
+        return network_protocol.read_attached(response)
 
-    async def _refuse_taken_ports(self, task: objects.Task) -> None:
+    async def _check_host_ports(self, task: objects.Task) -> None:
         """Fails the task if another program on this node uses one of its host-mode ports."""
         ports = [port for port in task.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
         try:
@@ -361,32 +364,32 @@ class Preparation:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
         for trial in trials:
             if trial.holder:
-                why = f"port {describe(trial.port)} on this node is in use by {trial.holder}"
-                raise TaskFailure(f"{why}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
+                reason = f"port {describe(trial.port)} on this node is in use by {trial.holder}"
+                raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
 
-    def _assemble(self, task: objects.Task, made: _Files, netns_path: str | None) -> PreparedTask:
+    def _assemble(self, task: objects.Task, prepared_files: _Files, netns_path: str | None) -> PreparedTask:
         spec = task.spec.container
-        image = made.image.config
+        image = prepared_files.image.config
         arguments = process.arguments(spec, image)
         if not arguments:
             raise TaskFailure(
                 f"neither image {spec.image} nor the service specifies a command; add a command",
                 types.FAILURE_REASON_START,
             )
-        config = container_config(task, image, arguments, made.mounts, self._node)
-        if not made.is_recalled:
-            open_up(config, task)
-            if made.id_shift:
-                userns.add_namespace(config, made.id_shift)
-            if made.apparmor_profile:
-                config["process"]["apparmorProfile"] = made.apparmor_profile
+        config = container_config(task, image, arguments, prepared_files.mounts, self._node)
+        if not prepared_files.is_adopted:
+            apply_privileges(config, task)
+            if prepared_files.id_shift:
+                userns.add_namespace(config, prepared_files.id_shift)
+            if prepared_files.apparmor_profile:
+                config["process"]["apparmorProfile"] = prepared_files.apparmor_profile
             if problem := hostname_problem(config.get("hostname", "")):
                 raise TaskFailure(f"{problem}: give the service a shorter hostname", types.FAILURE_REASON_START)
         return PreparedTask(
-            image_id=made.image.id,
+            image_id=prepared_files.image.id,
             request=ContainerRequest(
                 config=config,
-                rootfs=made.rootfs,
+                rootfs=prepared_files.rootfs,
                 netns_path=netns_path,
                 log=log_options(task, self.log_path(task.id)),
                 user=user_of(spec, image),
@@ -401,7 +404,7 @@ class Preparation:
         )
 
 
-def _note_detach(detaching: asyncio.Task[JsonObject]) -> None:
+def _log_detach_failure(detaching: asyncio.Task[JsonObject]) -> None:
     if not detaching.cancelled() and (error := detaching.exception()) is not None:
         log.warning("network.detach_failed", why=str(error))
 
@@ -412,6 +415,9 @@ def task_platform(task: Task) -> str:
     if pin and "@" not in pin:
         return ""
     native = host_platform().architecture
-    named = [ImagePlatform.of(one.os, one.architecture, one.variant) for one in task.spec.placement.platforms]
-    runnable = [one for one in named if one.architecture and can_run(native, one.architecture)]
-    return str(min(runnable, key=lambda one: one.architecture != native)) if runnable else ""
+    named = [
+        ImagePlatform.of(platform.os, platform.architecture, platform.variant)
+        for platform in task.spec.placement.platforms
+    ]
+    runnable = [platform for platform in named if platform.architecture and can_run(native, platform.architecture)]
+    return str(min(runnable, key=lambda platform: platform.architecture != native)) if runnable else ""

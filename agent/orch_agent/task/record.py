@@ -14,8 +14,8 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from orch_agent.task import dependencies as task_needs
-from orch_agent.task.dependencies import Needs
+from orch_agent.task import dependencies as task_dependencies
+from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.setup import files
 from orch_model.support import logs
 from orch_model.support.logs import report_damage
@@ -24,10 +24,10 @@ from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignedPolicy
 
 log = logs.get("worker")
-_TASK = "task.pb"
-_STATUS = "status.pb"
-_NEEDS = "needs.pb"
-_TOLD = "told"
+_TASK_FILE = "task.pb"
+_STATUS_FILE = "status.pb"
+_DEPENDENCIES_FILE = "needs.pb"
+_ACKNOWLEDGED_FILE = "told"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +36,9 @@ class TaskRecord:
 
     task: objects.Task
     status: types.TaskStatus | None
-    needs: Needs = field(default_factory=Needs)
+    dependencies: TaskDependencies = field(default_factory=TaskDependencies)
     #: Whether a leader has acknowledged the final status.
-    told: bool = False
+    acknowledged: bool = False
 
 
 class TaskRecords:
@@ -67,28 +67,28 @@ class TaskRecords:
         except OSError as error:
             log.warning("policy.not_written", why=str(error))
 
-    def folder(self, task_id: str) -> Path:
+    def directory(self, task_id: str) -> Path:
         """Returns the directory for a task's record and files."""
         return self._root / task_id
 
-    def write_task(self, task: objects.Task, needs: Needs) -> None:
+    def write_task(self, task: objects.Task, dependencies: TaskDependencies) -> None:
         """Saves a task and its dependencies."""
-        folder = self.folder(task.id)
-        folder.mkdir(mode=0o700, exist_ok=True)
-        _replace(folder / _NEEDS, task_needs.to_bytes(needs))
+        directory = self.directory(task.id)
+        directory.mkdir(mode=0o700, exist_ok=True)
+        _replace(directory / _DEPENDENCIES_FILE, task_dependencies.to_bytes(dependencies))
         # Written last, because this file marks the record as complete.
-        _replace(folder / _TASK, task.SerializeToString())
+        _replace(directory / _TASK_FILE, task.SerializeToString())
 
     def write_status(self, task_id: str, status: types.TaskStatus) -> None:
         """Saves the status of a task that has a record."""
-        _replace(self.folder(task_id) / _STATUS, status.SerializeToString())
+        _replace(self.directory(task_id) / _STATUS_FILE, status.SerializeToString())
 
-    def note_status(self, task_id: str, status: types.TaskStatus) -> bool:
+    def try_write_status(self, task_id: str, status: types.TaskStatus) -> bool:
         """Saves a status and returns False instead of raising if the write fails.
 
         Does nothing if the task's record is gone.
         """
-        if not self.folder(task_id).exists():
+        if not self.directory(task_id).exists():
             return True
         try:
             self.write_status(task_id, status)
@@ -97,37 +97,46 @@ class TaskRecords:
             return False
         return True
 
-    def mark_told(self, task_id: str) -> None:
+    def mark_acknowledged(self, task_id: str) -> None:
         """Records that a leader has acknowledged the task's final status. Does nothing if there is no record."""
         with contextlib.suppress(FileNotFoundError):
-            (self.folder(task_id) / _TOLD).touch()
+            (self.directory(task_id) / _ACKNOWLEDGED_FILE).touch()
 
-    def forget_needs(self, task_id: str) -> None:
+    def drop_dependencies(self, task_id: str) -> None:
         """Removes every copy of a task's secrets and configs; the rest of its record stays."""
-        (self.folder(task_id) / _NEEDS).unlink(missing_ok=True)
-        files.remove_secret_files(self.folder(task_id))
+        (self.directory(task_id) / _DEPENDENCIES_FILE).unlink(missing_ok=True)
+        files.remove_secret_files(self.directory(task_id))
 
     def forget(self, task_id: str) -> None:
         """Deletes a task's record and files."""
-        files.remove_task_files(self.folder(task_id))
+        files.remove_task_files(self.directory(task_id))
 
     def load(self) -> list[TaskRecord]:
         """Returns all saved tasks. Unreadable records are logged and deleted."""
         records = []
-        for folder in sorted(self._root.iterdir()):
+        for directory in sorted(self._root.iterdir()):
             try:
-                task = objects.Task.FromString((folder / _TASK).read_bytes())
-                needs_file = folder / _NEEDS
-                needs = task_needs.from_bytes(needs_file.read_bytes()) if needs_file.exists() else Needs()
+                task = objects.Task.FromString((directory / _TASK_FILE).read_bytes())
+                needs_file = directory / _DEPENDENCIES_FILE
+                dependencies = (
+                    task_dependencies.from_bytes(needs_file.read_bytes()) if needs_file.exists() else TaskDependencies()
+                )
             except (OSError, DecodeError) as error:
-                log.warning("record.unreadable", task=folder.name, why=str(error))
-                files.remove_task_files(folder)
+                log.warning("record.unreadable", task=directory.name, why=str(error))
+                files.remove_task_files(directory)
                 continue
-            if task.id != folder.name or not task.desired_state:  # an empty or truncated message may still parse
-                log.warning("record.unreadable", task=folder.name, why=f"{_TASK} is incomplete")
-                files.remove_task_files(folder)
+            if task.id != directory.name or not task.desired_state:  # an empty or truncated message may still parse
+                log.warning("record.unreadable", task=directory.name, why=f"{_TASK_FILE} is incomplete")
+                files.remove_task_files(directory)
                 continue
-            records.append(TaskRecord(task, _read_status(folder / _STATUS), needs, (folder / _TOLD).exists()))
+            records.append(
+                TaskRecord(
+                    task,
+                    _read_status(directory / _STATUS_FILE),
+                    dependencies,
+                    (directory / _ACKNOWLEDGED_FILE).exists(),
+                )
+            )
         return records
 
 
@@ -145,11 +154,11 @@ def _read_status(path: Path) -> types.TaskStatus | None:
 
 def _replace(path: Path, data: bytes) -> None:
     # Raw system calls for speed: four of these writes happen before a task can start.
-    aside = f"{path}.new"
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    temporary = f"{path}.new"
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         if os.write(descriptor, data) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
     finally:
         os.close(descriptor)
-    os.rename(aside, path)  # noqa: PTH104 -- as above
+    os.rename(temporary, path)  # noqa: PTH104 -- as above

@@ -16,7 +16,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
 log = logs.get("task")
-OOM_REMARK = "out of memory: a process of the container was killed"
+OOM_NOTICE = "out of memory: a process of the container was killed"
 
 
 def now_ms() -> int:
@@ -24,23 +24,23 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def exit_failure(end: ContainerExit) -> TaskFailure | None:
+def exit_failure(exit_status: ContainerExit) -> TaskFailure | None:
     """Returns the failure for a container that exited on its own, or None if it succeeded.
 
     The exit code decides, as in Swarm. An OOM kill that the main process survived is not a failure.
     """
-    if end.oom_killed and end.code in (None, 128 + signal.SIGKILL):
+    if exit_status.oom_killed and exit_status.code in (None, 128 + signal.SIGKILL):
         return TaskFailure(
             "out of memory: the container reached its memory limit and was killed; raise "
             "deploy.resources.limits.memory or use less",
             types.FAILURE_REASON_OOM,
         )
-    if end.code is None:
+    if exit_status.code is None:
         return TaskFailure("the container exited with an unknown status", types.FAILURE_REASON_LOST)
-    remark = f"; {OOM_REMARK}" if end.oom_killed else ""
-    if end.code != 0:
-        reason = types.FAILURE_REASON_SIGNAL if end.code > 128 else types.FAILURE_REASON_EXIT_CODE
-        return TaskFailure(f"task: non-zero exit ({end.code}){remark}", reason)
+    remark = f"; {OOM_NOTICE}" if exit_status.oom_killed else ""
+    if exit_status.code != 0:
+        reason = types.FAILURE_REASON_SIGNAL if exit_status.code > 128 else types.FAILURE_REASON_EXIT_CODE
+        return TaskFailure(f"task: non-zero exit ({exit_status.code}){remark}", reason)
     return None
 
 
@@ -52,7 +52,7 @@ class StatusTracker:
         node_id: this node's ID.
         send: queues a status for the leader, given the task's ID.
         record: the task's saved record after an agent restart.
-        found: the task's existing container after an agent restart.
+        existing: the task's existing container after an agent restart.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class StatusTracker:
         send: Callable[[str, types.TaskStatus], None],
         *,
         record: TaskRecord | None,
-        found: ContainerView | None,
+        existing: ContainerView | None,
     ) -> None:
         self._task_id = task.id
         self._node_id = node_id
@@ -71,15 +71,15 @@ class StatusTracker:
         self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED)
         if record is not None and record.status is not None:
             self.status.CopyFrom(record.status)
-        if found is not None:
-            self.status.container.container_id = found.id
-            self.status.container.pid = found.pid
-            self.status.container.started_at_unix_ms = found.started_at_unix_ms
-        self.paused = found is not None and found.paused
+        if existing is not None:
+            self.status.container.container_id = existing.id
+            self.status.container.pid = existing.pid
+            self.status.container.started_at_unix_ms = existing.started_at_unix_ms
+        self.paused = existing is not None and existing.paused
         self._oom_count = 0
         self._summary, self._summary_is_warning = "started", False
-        self._unpublished = ""
-        self.warnings = found.warnings if found is not None else ()
+        self._port_problem = ""
+        self.warnings = existing.warnings if existing is not None else ()
 
     def advance(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         """Moves the task to a later state and reports it."""
@@ -90,9 +90,9 @@ class StatusTracker:
         self.status.timestamp_unix_ms = now_ms()
         self.status.applied_by = self._node_id
         # The leader's audit log records every transition. Here, only outcomes are logged at info level.
-        tell = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
+        write_log = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
         name = types.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
-        tell("task.state", state=name, message=self.status.message, error=self.status.error)
+        write_log("task.state", state=name, message=self.status.message, error=self.status.error)
         self.report()
 
     def report(self) -> None:
@@ -109,9 +109,9 @@ class StatusTracker:
 
     def notice(self) -> str:
         """Returns the warnings about settings that this node could not apply."""
-        return "; ".join(filter(None, (*self.warnings, self._unpublished)))
+        return "; ".join(filter(None, (*self.warnings, self._port_problem)))
 
-    def note_pause(self, *, paused: bool) -> None:
+    def record_pause(self, *, paused: bool) -> None:
         """Records a pause or resume. A paused container skips health checks and is resumed before it is stopped."""
         self.paused = paused
         if self.status.state == types.TASK_STATE_RUNNING:
@@ -122,25 +122,25 @@ class StatusTracker:
                 self.set_message("resumed", self.notice())
             self.report()
 
-    def note_oom(self) -> None:
+    def record_oom(self) -> None:
         """Records an OOM kill in the container. If it hit the main process, an exit event follows."""
         self._oom_count += 1
         if self.status.state == types.TASK_STATE_RUNNING:
             times = "" if self._oom_count == 1 else f" ({self._oom_count} times)"
-            self.set_message(f"{OOM_REMARK}{times}", is_warning=True)
+            self.set_message(f"{OOM_NOTICE}{times}", is_warning=True)
             self._log.warning("task.out_of_memory", count=self._oom_count)
             self.report()
 
-    def note_unpublished(self, why: str) -> None:
+    def record_port_problem(self, reason: str) -> None:
         """Records why a port of the service is not published. It appears in the status once the task is running."""
-        if why == self._unpublished:
+        if reason == self._port_problem:
             return
-        self._unpublished = why
+        self._port_problem = reason
         if self.status.state == types.TASK_STATE_RUNNING and not self.paused:
             self.set_message(self._summary, self.notice(), is_warning=self._summary_is_warning)
             self.report()
 
-    def note_health(self, health: HealthView) -> None:
+    def record_health(self, health: HealthView) -> None:
         """Records the result of a health check without reporting it."""
         self.status.health.CopyFrom(
             types.HealthStatus(
@@ -151,12 +151,12 @@ class StatusTracker:
             )
         )
 
-    def note_exit(self, end: ContainerExit) -> None:
+    def record_exit(self, exit_status: ContainerExit) -> None:
         """Records the container's exit status without reporting it."""
-        if end.code is not None:
-            self.status.container.exit_code = end.code
-        self.status.container.oom_killed = end.oom_killed
-        self.status.container.finished_at_unix_ms = end.finished_at_unix_ms or now_ms()
+        if exit_status.code is not None:
+            self.status.container.exit_code = exit_status.code
+        self.status.container.oom_killed = exit_status.oom_killed
+        self.status.container.finished_at_unix_ms = exit_status.finished_at_unix_ms or now_ms()
 
     def age_s(self) -> float:
         """Returns the container's uptime."""

@@ -42,10 +42,10 @@ async def terminate(
     return exited.result()
 
 
-async def _run_pre_stop_hooks(runtime: Runtime, task: objects.Task, longest_s: float) -> None:
+async def _run_pre_stop_hooks(runtime: Runtime, task: objects.Task, timeout_s: float) -> None:
     """Runs the service's pre_stop hooks."""
     try:
-        await run_hooks(runtime, task.id, "pre_stop", task.spec.container.pre_stop, longest_s)
+        await run_hooks(runtime, task.id, "pre_stop", task.spec.container.pre_stop, timeout_s)
     except TaskFailure as failure:
         log.warning("task.pre_stop_failed", task=task.id, why=str(failure))
 
@@ -55,7 +55,7 @@ async def thaw(runtime: Runtime, task_id: str) -> None:
     try:
         await runtime.resume(task_id)
     except (LinkRefused, LinkLost) as error:
-        log.warning("task.not_thawed", task=task_id, why=str(error))
+        log.warning("task.resume_failed", task=task_id, why=str(error))
 
 
 async def send_signal(runtime: Runtime, task_id: str, number: int) -> None:
@@ -65,4 +65,4 @@ async def send_signal(runtime: Runtime, task_id: str, number: int) -> None:
     except LinkRefused:
         return  # The container has already exited.
     except LinkLost as error:
-        log.warning("task.signal_unsent", task=task_id, signal=number, why=str(error))
+        log.warning("task.signal_failed", task=task_id, signal=number, why=str(error))

@@ -58,9 +58,9 @@ def kernel_arguments(kind: str, device: str, options: Sequence[str]) -> tuple[in
         elif option not in _IGNORED:
             data.append(option)
     if kind in ("nfs", "nfs4", "cifs", "smb3"):
-        given = [option for option in data if option.startswith(("addr=", "ip="))]
-        if host := given[-1].partition("=")[2] if given else _server_of(kind, device):
-            data = [f"addr={_resolve(host)}", *(option for option in data if option not in given)]
+        explicit = [option for option in data if option.startswith(("addr=", "ip="))]
+        if host := explicit[-1].partition("=")[2] if explicit else _server_of(kind, device):
+            data = [f"addr={_resolve(host)}", *(option for option in data if option not in explicit)]
     return flags, ",".join(data)
 
 

@@ -83,21 +83,21 @@ class MountPoints:
         await _run_helper("check_subpath", (str(point), subpath), self._timeout_s)
 
     def image_ids(self) -> set[str]:
-        """Returns the ids of the mounted images."""
-        return {folder.name.removeprefix(_IMAGE_PREFIX) for folder in self._root.glob(f"{_IMAGE_PREFIX}*")}
+        """Returns the IDs of the mounted images."""
+        return {directory.name.removeprefix(_IMAGE_PREFIX) for directory in self._root.glob(f"{_IMAGE_PREFIX}*")}
 
     async def release(self, has_ended: Callable[[str], bool]) -> None:
-        """Drops the users for whose task id `has_ended` is true, and unmounts what is unused. Logs failures."""
-        for folder in list(self._root.iterdir()):
-            for user in _users(folder):
+        """Drops the users for whose task ID `has_ended` is true, and unmounts what is unused. Logs failures."""
+        for directory in list(self._root.iterdir()):
+            for user in _users(directory):
                 if has_ended(user.name):
                     user.unlink()
             # If an unused mount is locked, it is already being removed.
-            if not _users(folder) and not self._locks[folder.name].locked():
+            if not _users(directory) and not self._locks[directory.name].locked():
                 try:
-                    await self._remove(folder)
+                    await self._remove(directory)
                 except (VolumeError, OSError) as error:
-                    log.warning("volume.unmount_failed", path=str(folder), why=str(error))
+                    log.warning("volume.unmount_failed", path=str(directory), why=str(error))
 
     async def _acquire(self, task_id: str, key: str, operation: str, arguments: Sequence[object]) -> Path:
         users, point = self._root / key / "users", self._root / key / "data"
@@ -109,20 +109,20 @@ class MountPoints:
                 await _run_helper(operation, (str(point), *arguments), self._timeout_s)
         return point
 
-    async def _remove(self, folder: Path) -> None:
-        point = folder / "data"
-        async with self._locks[folder.name]:
+    async def _remove(self, directory: Path) -> None:
+        point = directory / "data"
+        async with self._locks[directory.name]:
             # The helper of an agent that was killed may have mounted it a second time.
             for _ in range(await asyncio.to_thread(_mount_count, point)):
                 await _run_helper("unmount", (str(point),), self._timeout_s)
-            if not _users(folder):
-                for empty in (point, folder / "users", folder):
+            if not _users(directory):
+                for empty in (point, directory / "users", directory):
                     with contextlib.suppress(FileNotFoundError):
                         empty.rmdir()
 
 
-def _users(folder: Path) -> list[Path]:
-    return list((folder / "users").glob("*"))
+def _users(directory: Path) -> list[Path]:
+    return list((directory / "users").glob("*"))
 
 
 def _mount_count(point: Path) -> int:

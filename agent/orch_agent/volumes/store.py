@@ -20,7 +20,7 @@ from orch_model.support.state_files import remove_file, sync_directory, write_fi
 from orch_model.volume_drivers import VOLUME_NAME
 
 _DATA = "_data"
-_DESCRIPTION = "volume.json"
+_METADATA_FILE = "volume.json"
 _POPULATING = "populating"
 
 
@@ -102,18 +102,18 @@ class VolumeStore:
             InvalidVolumeName: the name is not valid.
             VolumeError: the image's content cannot be copied.
         """
-        folder = self._folder(name)
+        directory = self._directory(name)
         with files.locked(self._root / ".lock"):
-            if not folder.exists():
-                self._make(folder, labels or {}, durable=durable)
-            elif self._read(name, folder).damage:
-                (folder / _DATA).mkdir(exist_ok=True)
-                _describe(folder, labels or {}, durable=durable)
+            if not directory.exists():
+                self._create(directory, labels or {}, durable=durable)
+            elif self._read(name, directory).damage:
+                (directory / _DATA).mkdir(exist_ok=True)
+                _write_metadata(directory, labels or {}, durable=durable)
         # Copying can be slow, so it locks only this volume.
         if image_layers and image_path and not nocopy:
-            with files.locked(folder / ".lock"):
-                self._populate(name, folder, image_layers, image_path, durable=durable)
-        return self._read(name, folder)
+            with files.locked(directory / ".lock"):
+                self._populate(name, directory, image_layers, image_path, durable=durable)
+        return self._read(name, directory)
 
     def inspect(self, name: str) -> Volume:
         """Returns the volume `name`.
@@ -121,15 +121,15 @@ class VolumeStore:
         Raises:
             VolumeNotFound: it does not exist.
         """
-        return self._read(name, self._folder(name))
+        return self._read(name, self._directory(name))
 
     def list(self) -> tuple[Volume, ...]:
         """Returns all volumes, sorted by name."""
         found = []
-        for folder in sorted(self._root.iterdir()):
-            if VOLUME_NAME.match(folder.name):
+        for directory in sorted(self._root.iterdir()):
+            if VOLUME_NAME.match(directory.name):
                 with contextlib.suppress(VolumeNotFound):  # Removed since the listing.
-                    found.append(self._read(folder.name, folder))
+                    found.append(self._read(directory.name, directory))
         return tuple(found)
 
     def remove(self, name: str, *, users: Callable[[str], Sequence[str]] | None = None) -> None:
@@ -143,65 +143,65 @@ class VolumeStore:
             VolumeNotFound: the volume does not exist.
             VolumeInUse: a task has mounted it.
         """
-        folder = self._folder(name)
+        directory = self._directory(name)
         trash = self._root / f".staging-{secrets.token_hex(8)}"
         # `ensure` takes the same lock, so a task that this check misses gets a new volume.
         with files.locked(self._root / ".lock"):
-            self._read(name, folder)
+            self._read(name, directory)
             using = users(name) if users is not None else ()
             if using:
                 raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; remove the service first")
-            folder.rename(trash)
+            directory.rename(trash)
         sync_directory(self._root)
         files.remove_tree(trash)
 
-    def _make(self, folder: Path, labels: Mapping[str, str], *, durable: bool) -> None:
+    def _create(self, directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:
         stage = self._root / f".staging-{secrets.token_hex(8)}"
         data = stage / _DATA
         data.mkdir(parents=True)
         stage.chmod(0o700)
         data.chmod(0o755)
-        _describe(stage, labels, durable=durable)
-        stage.rename(folder)
+        _write_metadata(stage, labels, durable=durable)
+        stage.rename(directory)
         if durable:
             sync_directory(self._root)
 
-    def _populate(self, name: str, folder: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
+    def _populate(self, name: str, directory: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
         """Copies the image's directory into the volume. A marker file lets the next call redo an interrupted copy."""
-        data = folder / _DATA
-        mark = folder / _POPULATING
-        if mark.exists():
+        data = directory / _DATA
+        marker = directory / _POPULATING
+        if marker.exists():
             for child in data.iterdir():
                 files.remove_tree(child)
         if any(data.iterdir()):
             return
         try:
-            copy_from_image(layers, path, data, on_start=lambda: write_file(mark, b"", durable=durable))
+            copy_from_image(layers, path, data, on_start=lambda: write_file(marker, b"", durable=durable))
         except PathProblem as error:
             raise VolumeError(f"cannot populate volume {name} from {path} in the image: {error}") from error
-        if durable and mark.exists():
-            files.sync_tree(folder)
-            remove_file(mark)  # if a power loss brought it back, the next task would wipe the volume
+        if durable and marker.exists():
+            files.sync_tree(directory)
+            remove_file(marker)  # if a power loss brought it back, the next task would wipe the volume
         else:
-            mark.unlink(missing_ok=True)
+            marker.unlink(missing_ok=True)
 
-    def _read(self, name: str, folder: Path) -> Volume:
+    def _read(self, name: str, directory: Path) -> Volume:
         try:
-            raw = json.loads((folder / _DESCRIPTION).read_bytes())
+            raw = json.loads((directory / _METADATA_FILE).read_bytes())
             return Volume(
                 name,
-                str(folder / _DATA),
+                str(directory / _DATA),
                 {key: str(value) for key, value in raw["labels"].items()},
                 str(raw["created"]),
             )
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
-            if not folder.is_dir():
+            if not directory.is_dir():
                 raise VolumeNotFound(f"no volume {name!r} on this node; list volumes with orch volume ls") from None
         effect = "the volume keeps its data but has no labels until the next task mounts it"
-        report_damage(folder / _DESCRIPTION, effect)
-        return Volume(name, str(folder / _DATA), {}, "", damage=f"{folder / _DESCRIPTION} is damaged; {effect}")
+        report_damage(directory / _METADATA_FILE, effect)
+        return Volume(name, str(directory / _DATA), {}, "", damage=f"{directory / _METADATA_FILE} is damaged; {effect}")
 
-    def _folder(self, name: str) -> Path:
+    def _directory(self, name: str) -> Path:
         if not VOLUME_NAME.match(name):
             raise InvalidVolumeName(
                 f"{name[:100]!r} is not a valid volume name; use a letter or digit followed by letters, "
@@ -210,6 +210,6 @@ class VolumeStore:
         return self._root / name
 
 
-def _describe(folder: Path, labels: Mapping[str, str], *, durable: bool) -> None:
+def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:
     description = {"labels": dict(labels), "created": timestamp()}
-    write_file(folder / _DESCRIPTION, json.dumps(description).encode(), durable=durable)
+    write_file(directory / _METADATA_FILE, json.dumps(description).encode(), durable=durable)

@@ -14,11 +14,11 @@ from orch_proto import types_pb2 as types
 
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
-    """Checks the running containers among `controllers`, a live view by task id, until cancelled."""
+    """Checks the running containers among `controllers`, a live view by task ID, until cancelled."""
     limits: dict[TaskController, LayerLimit] = {}
     while True:
         await asyncio.sleep(CHECK_INTERVAL_S)
-        running = [each for each in controllers.values() if each.status.container.pid and not each.is_over]
+        running = [each for each in controllers.values() if each.status.container.pid and not each.is_finished]
         limits = {each: limits.get(each) or _limit_of(each, snapshots) for each in running}
         for controller, violation in (await asyncio.to_thread(_violations, limits)).items():
             message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"

@@ -16,15 +16,15 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
 _Slot = tuple[str, int]
-_ENDED_BY_ITSELF = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_RESTARTABLE_STATES = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 
 
 def _by_slot(tasks: Iterable[objects.Task]) -> Mapping[_Slot, list[objects.Task]]:
     slots: dict[_Slot, list[objects.Task]] = {}
     for task in tasks:
         slots.setdefault((task.service_id, task.slot), []).append(task)
-    for present in slots.values():
-        present.sort(key=lambda task: (task.meta.created_at_unix_ms, task.id))
+    for history in slots.values():
+        history.sort(key=lambda task: (task.meta.created_at_unix_ms, task.id))
     return slots
 
 
@@ -32,37 +32,37 @@ def _has_ended(task: objects.Task) -> bool:
     return task.status.state > types.TASK_STATE_RUNNING
 
 
-def _is_wanted(task: objects.Task) -> bool:
+def _should_run(task: objects.Task) -> bool:
     return task.desired_state <= types.TASK_STATE_RUNNING
 
 
-def successors(
-    tasks: Sequence[objects.Task], told: Collection[str], *, now_ms: int, new_id: Callable[[], str]
+def replacements(
+    tasks: Sequence[objects.Task], acknowledged: Collection[str], *, now_ms: int, new_id: Callable[[], str]
 ) -> list[objects.Task]:
     """Returns replacements for finished tasks.
 
     Args:
         tasks: all tasks on the node, with their current statuses.
-        told: the IDs of the tasks whose final status a leader has acknowledged.
+        acknowledged: the IDs of the tasks whose final status a leader has acknowledged.
         now_ms: the current time in Unix milliseconds.
         new_id: generates task IDs.
     """
-    made = []
-    for present in _by_slot(tasks).values():
-        last = present[-1]
-        if not all(_has_ended(task) for task in present) or not _is_wanted(last) or last.id in told:
+    created = []
+    for history in _by_slot(tasks).values():
+        last = history[-1]
+        if not all(_has_ended(task) for task in history) or not _should_run(last) or last.id in acknowledged:
             continue
-        if last.status.state not in _ENDED_BY_ITSELF:
+        if last.status.state not in _RESTARTABLE_STATES:
             continue
         if last.HasField("job_iteration") and last.slot:
             continue  # a leader may be running this slot of a replicated job on another node
-        verdict = restart.decide_restart(last, present, last.spec.restart, now_ms)
-        if verdict.restart:
-            made.append(_successor(last, verdict, now_ms, new_id()))
-    return made
+        decision = restart.decide_restart(last, history, last.spec.restart, now_ms)
+        if decision.restart:
+            created.append(_replacement(last, decision, now_ms, new_id()))
+    return created
 
 
-def _successor(old: objects.Task, verdict: restart.RestartDecision, now_ms: int, task_id: str) -> objects.Task:
+def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: int, task_id: str) -> objects.Task:
     # Tasks are ordered by creation time, and the old one may come from a clock that is ahead of this node's.
     now_ms = max(now_ms, old.meta.created_at_unix_ms + 1)
     task = objects.Task()
@@ -72,43 +72,43 @@ def _successor(old: objects.Task, verdict: restart.RestartDecision, now_ms: int,
     task.meta.created_at_unix_ms = now_ms
     task.status.Clear()
     task.status.state = types.TASK_STATE_ASSIGNED
-    task.desired_state = types.TASK_STATE_READY if verdict.delay_ms else types.TASK_STATE_RUNNING
-    task.not_before_unix_ms = now_ms + verdict.delay_ms if verdict.delay_ms else 0
-    task.restart_count = verdict.count
+    task.desired_state = types.TASK_STATE_READY if decision.delay_ms else types.TASK_STATE_RUNNING
+    task.not_before_unix_ms = now_ms + decision.delay_ms if decision.delay_ms else 0
+    task.restart_count = decision.count
     return task
 
 
-def whose_turn_has_come(tasks: Sequence[objects.Task], *, alone_since_ms: int, now_ms: int) -> list[str]:
+def due_to_start(tasks: Sequence[objects.Task], *, offline_since_ms: int, now_ms: int) -> list[str]:
     """Returns the IDs of the READY tasks that may start now.
 
     A task waits for its restart delay and for the previous task in its slot. If that task is on another node, its state
     is unknown, so the new task waits as long as a leader would.
     """
-    turns = []
-    for present in _by_slot(tasks).values():
-        for task in present:
+    due = []
+    for history in _by_slot(tasks).values():
+        for task in history:
             if task.desired_state >= types.TASK_STATE_RUNNING or _has_ended(task):
                 continue
-            others = [other for other in present if other.id != task.id]
+            others = [other for other in history if other.id != task.id]
             all_ended = bool(others) and all(_has_ended(other) for other in others)
-            waits_ms = 0 if all_ended else max(map(restart.stop_wait_ms, present))
-            from_ms = task.not_before_unix_ms if all_ended else max(task.not_before_unix_ms, alone_since_ms)
+            waits_ms = 0 if all_ended else max(map(restart.stop_wait_ms, history))
+            from_ms = task.not_before_unix_ms if all_ended else max(task.not_before_unix_ms, offline_since_ms)
             if now_ms >= from_ms + waits_ms:
-                turns.append(task.id)
-    return turns
+                due.append(task.id)
+    return due
 
 
-def superfluous(tasks: Sequence[objects.Task], own: Collection[str]) -> list[str]:
+def expired_history(tasks: Sequence[objects.Task], local: Collection[str]) -> list[str]:
     """Returns the IDs of finished local replacements that are older than the history the restart policy needs."""
     dropped = []
-    for present in _by_slot(tasks).values():
-        ended = [task.id for task in present[:-1] if task.id in own and _has_ended(task)]
-        most = max(defaults.REPLACEMENTS_KEPT, min(int(present[-1].spec.restart.max_attempts) + 1, 100))
-        dropped += ended[: max(0, len(ended) - most)]
+    for history in _by_slot(tasks).values():
+        ended = [task.id for task in history[:-1] if task.id in local and _has_ended(task)]
+        limit = max(defaults.REPLACEMENTS_KEPT, min(int(history[-1].spec.restart.max_attempts) + 1, 100))
+        dropped += ended[: max(0, len(ended) - limit)]
     return dropped
 
 
-def as_told(task: objects.Task) -> dispatcher.Replacement:
+def to_replacement(task: objects.Task) -> dispatcher.Replacement:
     """Returns the message that reports a locally created task to the leader."""
     return dispatcher.Replacement(
         task_id=task.id,

@@ -27,79 +27,83 @@ class StatusReporter:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[str, types.TaskStatus] = {}
-        self._on_its_way: dict[str, types.TaskStatus] = {}
-        self._made: dict[str, dispatcher.Replacement] = {}
-        self._made_on_its_way: dict[str, dispatcher.Replacement] = {}
+        self._queued: dict[str, types.TaskStatus] = {}
+        self._in_flight: dict[str, types.TaskStatus] = {}
+        self._replacements: dict[str, dispatcher.Replacement] = {}
+        self._replacements_in_flight: dict[str, dispatcher.Replacement] = {}
         self._batch = 0
         self._changed = asyncio.Event()
         #: Called with the IDs of the tasks whose final status the leader has acknowledged.
-        self.on_end_told: Callable[[Collection[str]], None] = lambda _task_ids: None
+        self.on_final_acknowledged: Callable[[Collection[str]], None] = lambda _task_ids: None
 
     def report(self, task_id: str, status: types.TaskStatus) -> None:
         """Queues a status."""
-        self._waiting[task_id] = _shortened(status)
+        self._queued[task_id] = _shortened(status)
         self._changed.set()
 
-    def report_made(self, replacement: dispatcher.Replacement) -> None:
+    def report_replacement(self, replacement: dispatcher.Replacement) -> None:
         """Queues a locally created task. It must be queued after the task that it replaces."""
-        self._made[replacement.task_id] = replacement
+        self._replacements[replacement.task_id] = replacement
         self._changed.set()
 
     def forget(self, task_id: str) -> None:
         """Drops the queued updates of a task that the leader no longer knows."""
-        for held in (self._waiting, self._on_its_way, self._made, self._made_on_its_way):
-            held.pop(task_id, None)
+        for updates in (self._queued, self._in_flight, self._replacements, self._replacements_in_flight):
+            updates.pop(task_id, None)
 
     def is_acknowledged(self, task_id: str) -> bool:
         """Returns whether the leader has acknowledged the task's latest status."""
-        return task_id not in self._waiting and task_id not in self._on_its_way
+        return task_id not in self._queued and task_id not in self._in_flight
 
     def session_ended(self) -> None:
         """Requeues the batch in flight, which may not have arrived."""
-        self._waiting = {**self._on_its_way, **self._waiting}
-        self._made = {**self._made_on_its_way, **self._made}
-        self._on_its_way = {}
-        self._made_on_its_way = {}
+        self._queued = {**self._in_flight, **self._queued}
+        self._replacements = {**self._replacements_in_flight, **self._replacements}
+        self._in_flight = {}
+        self._replacements_in_flight = {}
         self._changed.set()
 
     def acknowledged(self, batch: int) -> None:
         """Records that the leader has committed a batch."""
         if batch == self._batch:
-            ended = [key for key, status in self._on_its_way.items() if status.state >= types.TASK_STATE_COMPLETE]
-            self._on_its_way = {}
-            self._made_on_its_way = {}
+            ended = [key for key, status in self._in_flight.items() if status.state >= types.TASK_STATE_COMPLETE]
+            self._in_flight = {}
+            self._replacements_in_flight = {}
             self._changed.set()
             if ended:
-                self.on_end_told(ended)
+                self.on_final_acknowledged(ended)
 
     async def next_batch(self) -> dispatcher.StatusBatch:
         """Waits until updates are queued and no batch is in flight, then returns the next batch."""
-        while not (self._waiting or self._made) or self._on_its_way or self._made_on_its_way:
+        while not (self._queued or self._replacements) or self._in_flight or self._replacements_in_flight:
             self._changed.clear()
             await self._changed.wait()
         self._batch += 1
-        replacements = _first_batch(self._made.values(), lambda one: one.ByteSize() + self._size_of(one.replaces))
-        made = {one.task_id: one for one in replacements}
+        replacements = _first_batch(
+            self._replacements.values(), lambda item: item.ByteSize() + self._size_of(item.replaces)
+        )
+        by_id = {item.task_id: item for item in replacements}
         # Only a finished task can be replaced, so the old task's status must be in the same batch.
-        first = {one.replaces: self._waiting[one.replaces] for one in made.values() if one.replaces in self._waiting}
+        first = {item.replaces: self._queued[item.replaces] for item in by_id.values() if item.replaces in self._queued}
         # The leader would drop the status of a task that it does not know yet.
-        ready = (task_id for task_id in {**first, **self._waiting} if task_id in made or task_id not in self._made)
-        chosen = first | {task_id: self._waiting[task_id] for task_id in _first_batch(ready, self._size_of)}
+        ready = (
+            task_id for task_id in {**first, **self._queued} if task_id in by_id or task_id not in self._replacements
+        )
+        chosen = first | {task_id: self._queued[task_id] for task_id in _first_batch(ready, self._size_of)}
         for task_id in chosen:
-            del self._waiting[task_id]
-        for task_id in made:
-            del self._made[task_id]
-        self._on_its_way, self._made_on_its_way = chosen, made
+            del self._queued[task_id]
+        for task_id in by_id:
+            del self._replacements[task_id]
+        self._in_flight, self._replacements_in_flight = chosen, by_id
         return dispatcher.StatusBatch(
             batch=self._batch,
             sent_at_unix_ms=time.time_ns() // 1_000_000,
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
-            replacements=made.values(),
+            replacements=by_id.values(),
         )
 
     def _size_of(self, task_id: str) -> int:
-        return self._waiting[task_id].ByteSize() if task_id in self._waiting else 0
+        return self._queued[task_id].ByteSize() if task_id in self._queued else 0
 
 
 def _first_batch(items: Iterable[_T], size_of: Callable[[_T], int]) -> list[_T]:

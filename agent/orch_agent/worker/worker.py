@@ -7,15 +7,15 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from orch_agent.assignments import Assignments, Holdings
+from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host.membership import new_id
 from orch_agent.image_jobs import step_containers
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
-from orch_agent.runtime import ContainerView, exit_of
+from orch_agent.runtime import ContainerView, exit_from_event
 from orch_agent.task.controller import TaskContext, TaskController
-from orch_agent.task.preparation import Preparation
+from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.status import now_ms
 from orch_agent.worker import offline_restarts
@@ -28,7 +28,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
 
-ALONE_LOOK_S = 0.5
+OFFLINE_POLL_S = 0.5
 log = logs.get("worker")
 
 
@@ -36,8 +36,8 @@ class Worker:
     """Manages the tasks on this node.
 
     Args:
-        around: the dependencies shared by the controllers.
-        preparation: sets up and releases task resources.
+        context: the dependencies shared by the controllers.
+        preparer: sets up and releases task resources.
         records: saves tasks across agent restarts.
         reporter: sends statuses to the leader.
         network: receives the assigned networks and services.
@@ -48,8 +48,8 @@ class Worker:
     def __init__(
         self,
         *,
-        around: TaskContext,
-        preparation: Preparation,
+        context: TaskContext,
+        preparer: TaskPreparer,
         records: TaskRecords,
         reporter: StatusReporter,
         network: NetworkSync,
@@ -60,32 +60,32 @@ class Worker:
         #: Tasks that are no longer assigned and have not stopped yet.
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
-        self._around = around
-        self._preparation = preparation
+        self._context = context
+        self._preparer = preparer
         self._records = records
         self._reporter = reporter
         self._network = network
         self._group = group
         self._clock_ms = clock_ms
-        self._lives: dict[str, asyncio.Task[None]] = {}
+        self._runs: dict[str, asyncio.Task[None]] = {}
         #: When contact with the leader was lost, on the event loop's clock. None while connected.
         self._lost_at_s: float | None = asyncio.get_running_loop().time()
         #: Locally created tasks that no leader has accepted yet, and tasks whose final status is acknowledged.
-        self._own: set[str] = set()
-        self._told: set[str] = set()
-        self._life_ended = asyncio.Event()
-        reporter.on_end_told = self._ends_told
-        self._found_again = asyncio.Event()
+        self._local: set[str] = set()
+        self._acknowledged: set[str] = set()
+        self._run_finished = asyncio.Event()
+        reporter.on_final_acknowledged = self._on_final_acknowledged
+        self._adopted = asyncio.Event()
 
     @property
-    def held(self) -> Holdings:
+    def assigned(self) -> AssignedObjects:
         """The current assignments."""
-        return self._assignments.held
+        return self._assignments.assigned
 
     @property
     def has_adopted_tasks(self) -> bool:
         """Whether the containers that ran before this agent started have their controllers."""
-        return self._found_again.is_set()
+        return self._adopted.is_set()
 
     # ---- from the leader ---------------------------------------------------------------------------
 
@@ -103,22 +103,22 @@ class Worker:
         if delta.complete:
             self._lost_at_s = None
         confirm = received.results_in if received.confirm else ""
-        for request in self._network.apply(self.held, delta, confirm=confirm):
-            self._group.create_task(_quietly(request))
-        if not self._found_again.is_set():
+        for request in self._network.apply(self.assigned, delta, confirm=confirm):
+            self._group.create_task(_log_failure(request))
+        if not self._adopted.is_set():
             return  # Existing containers must be adopted first. All assignments are applied after that.
-        self._own -= self.held.tasks.keys()
+        self._local -= self.assigned.tasks.keys()
         if delta.complete:
-            self._adopt_complete()
-        self._begin_or_update(delta.tasks)
+            self._reconcile()
+        self._start_or_update(delta.tasks)
         for task_id in delta.tasks_removed:
-            self._give_up(task_id)
+            self._abandon(task_id)
 
-    def mark_drained(self, told: dispatcher.TrafficDrained) -> None:
+    def mark_drained(self, notice: dispatcher.TrafficDrained) -> None:
         """Records that all nodes have removed some tasks from load balancing."""
-        for task_id in told.task_ids:
+        for task_id in notice.task_ids:
             if (controller := self.controllers.get(task_id)) is not None:
-                controller.departure.mark_drained(at_once=told.at_once)
+                controller.drain.mark_drained(at_once=notice.at_once)
 
     def session_lost(self) -> None:
         """Handles the end of a session. The next one starts with a COMPLETE set."""
@@ -126,45 +126,45 @@ class Worker:
         if self._lost_at_s is None:
             self._lost_at_s = asyncio.get_running_loop().time()
 
-    def _begin_or_update(self, task_ids: Iterable[str]) -> None:
+    def _start_or_update(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
-            task = self.held.tasks[task_id]
+            task = self.assigned.tasks[task_id]
             controller = self.controllers.get(task_id)
             if controller is not None:
                 controller.update(task)
             elif task.status.state < types.TASK_STATE_COMPLETE:
-                self._begin(TaskController(task, self._around))
+                self._start(TaskController(task, self._context))
 
-    def _adopt_complete(self) -> None:
+    def _reconcile(self) -> None:
         """Reconciles with a COMPLETE set: stops unassigned tasks and resends statuses that the leader has missed."""
-        self._own -= self.held.tasks.keys()
+        self._local -= self.assigned.tasks.keys()
         for task_id, controller in list(self.controllers.items()):
-            task = self.held.tasks.get(task_id)
-            if task_id in self._own:
+            task = self.assigned.tasks.get(task_id)
+            if task_id in self._local:
                 # The leader has not received this task yet, or its response was lost.
-                self._reporter.report_made(offline_restarts.as_told(controller.task))
-                self._reporter.report(task_id, controller.as_it_is().status)
+                self._reporter.report_replacement(offline_restarts.to_replacement(controller.task))
+                self._reporter.report(task_id, controller.snapshot().status)
             elif task is None:
-                self._give_up(task_id)
+                self._abandon(task_id)
             elif controller.status.state > task.status.state:
                 self._reporter.report(task_id, controller.status)
-        known = {*self.held.tasks, *self.controllers}
-        self._group.create_task(asyncio.to_thread(self._preparation.sweep_logs, known))
-        self._group.create_task(asyncio.to_thread(self._around.completions.retain, known))
+        known = {*self.assigned.tasks, *self.controllers}
+        self._group.create_task(asyncio.to_thread(self._preparer.sweep_logs, known))
+        self._group.create_task(asyncio.to_thread(self._context.completions.retain, known))
 
-    def _begin(self, controller: TaskController) -> None:
+    def _start(self, controller: TaskController) -> None:
         task_id = controller.task.id
         self.controllers[task_id] = controller
-        life = self._group.create_task(self._live(controller))
-        self._lives[task_id] = life
+        run = self._group.create_task(self._run_controller(controller))
+        self._runs[task_id] = run
 
-    async def _live(self, controller: TaskController) -> None:
-        await self._found_again.wait()
+    async def _run_controller(self, controller: TaskController) -> None:
+        await self._adopted.wait()
         try:
             await self._wait_for_abandoned(controller)
             await controller.run()
         finally:
-            self._life_ended.set()
+            self._run_finished.set()
 
     async def _wait_for_abandoned(self, controller: TaskController) -> None:
         """Delays a new task while its slot has a stopping task that the leader no longer knows and cannot wait for."""
@@ -172,117 +172,117 @@ class Worker:
         if controller.status.state >= types.TASK_STATE_STARTING or new.id in self._abandoned:
             return
         for old in list(self._abandoned.values()):
-            if (old.service_name, old.slot) == (new.service_name, new.slot) and old.id in self._lives:
-                await asyncio.wait({self._lives[old.id]}, timeout=stop_wait_ms(old) / 1000)
+            if (old.service_name, old.slot) == (new.service_name, new.slot) and old.id in self._runs:
+                await asyncio.wait({self._runs[old.id]}, timeout=stop_wait_ms(old) / 1000)
 
-    def _give_up(self, task_id: str) -> None:
+    def _abandon(self, task_id: str) -> None:
         controller = self.controllers.get(task_id)
-        self._own.discard(task_id)
+        self._local.discard(task_id)
         self._reporter.forget(task_id)
         if controller is not None:
-            controller.give_up()
+            controller.abandon()
             self._abandoned[task_id] = controller.task
-        self._group.create_task(self._forget_when_over(task_id))
+        self._group.create_task(self._remove_when_finished(task_id))
 
-    async def _forget_when_over(self, task_id: str) -> None:
-        life = self._lives.get(task_id)
-        if life is not None:
-            await asyncio.wait({life})
+    async def _remove_when_finished(self, task_id: str) -> None:
+        run = self._runs.get(task_id)
+        if run is not None:
+            await asyncio.wait({run})
         self._abandoned.pop(task_id, None)
-        if task_id in self.held.tasks:
+        if task_id in self.assigned.tasks:
             return  # The task was assigned again in the meantime.
         self.controllers.pop(task_id, None)
-        self._lives.pop(task_id, None)
-        self._told.discard(task_id)
+        self._runs.pop(task_id, None)
+        self._acknowledged.discard(task_id)
         self._reporter.forget(task_id)
-        await asyncio.to_thread(self._remove_traces, task_id)
+        await asyncio.to_thread(self._remove_files, task_id)
 
-    def _remove_traces(self, task_id: str) -> None:
+    def _remove_files(self, task_id: str) -> None:
         self._records.forget(task_id)
-        self._around.completions.discard(task_id)
-        self._preparation.forget(task_id)
+        self._context.completions.discard(task_id)
+        self._preparer.forget(task_id)
 
     # ---- without a leader --------------------------------------------------------------------------
 
     @property
-    def is_alone(self) -> bool:
+    def is_offline(self) -> bool:
         """Whether the node has been without a leader for longer than an election takes."""
         lost_at_s = self._lost_at_s
-        if lost_at_s is None or not self._found_again.is_set():
+        if lost_at_s is None or not self._adopted.is_set():
             return False
         return asyncio.get_running_loop().time() - lost_at_s >= defaults.ALONE_AFTER_MS / 1000
 
-    async def stand_in(self) -> None:
+    async def restart_while_offline(self) -> None:
         """Restarts this node's tasks on the leader's behalf whenever the node is offline. Runs until cancelled."""
         if self._lost_at_s is not None:
             # The time that the node took to start up does not count as time without a leader.
             self._lost_at_s = asyncio.get_running_loop().time()
-        was_alone = False
+        was_offline = False
         while True:
-            self._life_ended.clear()
-            if self.is_alone != was_alone:
-                was_alone = self.is_alone
-                log.warning("worker.alone" if was_alone else "worker.led", tasks=len(self.controllers))
-            if was_alone:
-                self._replace_ended()
-                self._raise_waiting()
+            self._run_finished.clear()
+            if self.is_offline != was_offline:
+                was_offline = self.is_offline
+                log.warning("worker.offline" if was_offline else "worker.online", tasks=len(self.controllers))
+            if was_offline:
+                self._replace_finished()
+                self._start_due_tasks()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ALONE_LOOK_S):
-                    await self._life_ended.wait()
+                async with asyncio.timeout(OFFLINE_POLL_S):
+                    await self._run_finished.wait()
 
-    def _replace_ended(self) -> None:
-        present = [controller.as_it_is() for controller in self.controllers.values()]
-        made = offline_restarts.successors(present, self._told, now_ms=self._clock_ms(), new_id=new_id)
-        for task in made:
+    def _replace_finished(self) -> None:
+        tasks = [controller.snapshot() for controller in self.controllers.values()]
+        created = offline_restarts.replacements(tasks, self._acknowledged, now_ms=self._clock_ms(), new_id=new_id)
+        for task in created:
             old = self.controllers[task.replaces]
-            log.info("task.replaced_alone", old=old.task.id, new=task.id, service=task.service_name, slot=task.slot)
+            log.info("task.replaced_offline", old=old.task.id, new=task.id, service=task.service_name, slot=task.slot)
             # Save the task first, so that a restarted agent knows it was created locally.
-            self._records.write_task(task, old.needs)
-            self._make_own(task)
-            self._begin(TaskController(task, self._around, record=TaskRecord(task, None, old.needs)))
-        for task_id in offline_restarts.superfluous([*present, *made], self._own) if made else ():
-            self._drop_own(task_id)
+            self._records.write_task(task, old.dependencies)
+            self._track_local(task)
+            self._start(TaskController(task, self._context, record=TaskRecord(task, None, old.dependencies)))
+        for task_id in offline_restarts.expired_history([*tasks, *created], self._local) if created else ():
+            self._drop_local(task_id)
 
-    def _make_own(self, task: objects.Task) -> None:
-        self._own.add(task.id)
-        self._reporter.report_made(offline_restarts.as_told(task))
+    def _track_local(self, task: objects.Task) -> None:
+        self._local.add(task.id)
+        self._reporter.report_replacement(offline_restarts.to_replacement(task))
 
-    def _drop_own(self, task_id: str) -> None:
+    def _drop_local(self, task_id: str) -> None:
         """Removes a finished task from a chain of replacements that the leader has not seen yet."""
         dropped = self.controllers[task_id].task
         for controller in self.controllers.values():
             if controller.task.replaces == task_id:
                 controller.task.replaces = dropped.replaces
-                self._records.write_task(controller.task, controller.needs)
-                self._make_own(controller.task)
-        self._give_up(task_id)
+                self._records.write_task(controller.task, controller.dependencies)
+                self._track_local(controller.task)
+        self._abandon(task_id)
 
-    def _raise_waiting(self) -> None:
+    def _start_due_tasks(self) -> None:
         assert self._lost_at_s is not None
         lost_for_ms = int((asyncio.get_running_loop().time() - self._lost_at_s) * 1000)
-        present = [controller.as_it_is() for controller in self.controllers.values()]
+        tasks = [controller.snapshot() for controller in self.controllers.values()]
         now = self._clock_ms()
-        for waiting in present:
+        for waiting in tasks:
             if waiting.not_before_unix_ms:
                 # Only the length of the delay is reliable: its end was computed on another clock, or before a step.
                 known_for_ms = int((time.monotonic() - self.controllers[waiting.id].known_since_s) * 1000)
                 waiting.not_before_unix_ms += now - known_for_ms - waiting.meta.created_at_unix_ms
-        for task_id in offline_restarts.whose_turn_has_come(present, alone_since_ms=now - lost_for_ms, now_ms=now):
+        for task_id in offline_restarts.due_to_start(tasks, offline_since_ms=now - lost_for_ms, now_ms=now):
             controller = self.controllers[task_id]
             task = objects.Task()
             task.CopyFrom(controller.task)
             task.desired_state = types.TASK_STATE_RUNNING
-            self._records.write_task(task, controller.needs)
+            self._records.write_task(task, controller.dependencies)
             controller.update(task)
-            if task_id in self._own:
-                self._make_own(task)
+            if task_id in self._local:
+                self._track_local(task)
 
-    def _ends_told(self, task_ids: Collection[str]) -> None:
+    def _on_final_acknowledged(self, task_ids: Collection[str]) -> None:
         for task_id in task_ids:
             if task_id in self.controllers:
-                self._told.add(task_id)
-                self._records.mark_told(task_id)
-                self.controllers[task_id].forget_needs()
+                self._acknowledged.add(task_id)
+                self._records.mark_acknowledged(task_id)
+                self.controllers[task_id].drop_dependencies()
 
     # ---- from the runtime --------------------------------------------------------------------------
 
@@ -291,15 +291,15 @@ class Worker:
         event = runtime_protocol.parse_event(message)
         controller = self.controllers.get(event.id) if event is not None else None
         if isinstance(event, runtime_protocol.ExitEvent) and controller is not None:
-            controller.container_ended(exit_of(event))
+            controller.container_exited(exit_from_event(event))
         elif isinstance(event, runtime_protocol.OomEvent) and controller is not None:
-            controller.tracker.note_oom()
+            controller.tracker.record_oom()
 
-    def note_unpublished(self, reasons: Mapping[str, str]) -> None:
+    def record_port_problem(self, reasons: Mapping[str, str]) -> None:
         """Adds the reasons why ports are not published, given by service ID, to the statuses of the affected tasks."""
         for controller in self.controllers.values():
-            if (why := reasons.get(controller.task.service_id)) is not None:
-                controller.tracker.note_unpublished(why)
+            if (reason := reasons.get(controller.task.service_id)) is not None:
+                controller.tracker.record_port_problem(reason)
 
     async def runtime_connected(self) -> None:
         """Reconciles the controllers with the supervisor's containers after each connection.
@@ -307,19 +307,19 @@ class Worker:
         Raises:
             LinkLost: the connection was lost again.
         """
-        await self._around.runtime.subscribe()
-        containers = await self._around.runtime.containers()
-        if not self._found_again.is_set():
-            await self._find_again(containers)
+        await self._context.runtime.subscribe()
+        containers = await self._context.runtime.containers()
+        if not self._adopted.is_set():
+            await self._adopt_existing(containers)
         for container in containers.values():
             controller = self.controllers.get(container.id)
             if controller is not None and container.exit is not None:
-                controller.container_ended(container.exit)
+                controller.container_exited(container.exit)
         for task_id, controller in self.controllers.items():
             if task_id not in containers:
                 controller.container_vanished()
 
-    async def _find_again(self, containers: dict[str, ContainerView]) -> None:
+    async def _adopt_existing(self, containers: dict[str, ContainerView]) -> None:
         """Adopts the previous agent's tasks, then applies the assignments that have arrived since.
 
         Raises:
@@ -329,30 +329,30 @@ class Worker:
             if record.task.id not in self.controllers:
                 self._adopt(record, containers.get(record.task.id))
         await self._remove_leftovers(containers)
-        self._found_again.set()
+        self._adopted.set()
         if self._assignments.result:
-            self._adopt_complete()
-            self._begin_or_update(list(self.held.tasks))
+            self._reconcile()
+            self._start_or_update(list(self.assigned.tasks))
 
     async def _remove_leftovers(self, containers: dict[str, ContainerView]) -> None:
         """Removes the build containers and root file systems that a killed agent left behind."""
         for container_id in containers:
             if step_containers.is_abandoned(container_id):
-                await self._around.runtime.delete_now(container_id)
-        await asyncio.to_thread(self._preparation.sweep, set(self.controllers))
-        self._group.create_task(self._preparation.sweep_mounts(self.controllers))
+                await self._context.runtime.delete_now(container_id)
+        await asyncio.to_thread(self._preparer.sweep, set(self.controllers))
+        self._group.create_task(self._preparer.sweep_mounts(self.controllers))
 
-    def _adopt(self, record: TaskRecord, found: ContainerView | None) -> None:
-        if found is not None and found.being_made:
-            found = None  # Repeating the start request returns the outcome of the pending one.
-        if record.told:
-            self._told.add(record.task.id)
+    def _adopt(self, record: TaskRecord, existing: ContainerView | None) -> None:
+        if existing is not None and existing.is_starting:
+            existing = None  # Repeating the start request returns the outcome of the pending one.
+        if record.acknowledged:
+            self._acknowledged.add(record.task.id)
         if record.task.replaces:
-            self._make_own(record.task)
-        log.info("task.adopted", task=record.task.id, container=found is not None)
-        self._begin(TaskController(record.task, self._around, record=record, found=found))
-        if record.told:
-            self.controllers[record.task.id].forget_needs()
+            self._track_local(record.task)
+        log.info("task.adopted", task=record.task.id, container=existing is not None)
+        self._start(TaskController(record.task, self._context, record=record, existing=existing))
+        if record.acknowledged:
+            self.controllers[record.task.id].drop_dependencies()
 
     async def sweep(self) -> None:
         """Periodically removes containers without an owner, such as those of an interrupted start or a killed build."""
@@ -360,7 +360,7 @@ class Worker:
         while True:
             await asyncio.sleep(defaults.RECONCILE_INTERVAL_MS / 1000)
             try:
-                containers = (await self._around.runtime.link.call("list", {"brief": True}))["containers"]
+                containers = (await self._context.runtime.link.call("list", {"brief": True}))["containers"]
                 now = {str(container["id"]) for container in containers}
                 unowned = {
                     container_id
@@ -369,13 +369,13 @@ class Worker:
                 }
                 for container_id in unowned & strays:  # Seen twice, so it is not just being created.
                     log.warning("container.stray_removed", container=container_id)
-                    await self._around.runtime.delete(container_id)
+                    await self._context.runtime.delete(container_id)
                 strays = unowned
             except (LinkLost, LinkRefused) as error:
                 log.warning("sweep.failed", why=str(error))
 
 
-async def _quietly(request: asyncio.Task[JsonObject]) -> None:
+async def _log_failure(request: asyncio.Task[JsonObject]) -> None:
     """Awaits a network request and logs any failure. The next full sync repairs it."""
     try:
         await request

@@ -13,9 +13,9 @@ from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext, TaskController, now_ms
-from orch_agent.task.dependencies import Needs
+from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.health import HealthPlan
-from orch_agent.task.preparation import Preparation, PreparedTask
+from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -30,7 +30,7 @@ class ScriptedRuntime:
     """A fake runtime that follows a script and records its calls."""
 
     refuses: str = ""
-    ends_on: tuple[int, ...] = (signal.SIGTERM, signal.SIGKILL)
+    exits_on: tuple[int, ...] = (signal.SIGTERM, signal.SIGKILL)
     probes: list[int] = field(default_factory=list)
     warnings: tuple[str, ...] = ()
     runs: int = 0
@@ -48,7 +48,7 @@ class ScriptedRuntime:
     async def kill(self, _container_id: str, number: int) -> None:
         """Exits the container if the script lists the signal."""
         self.signals.append(number)
-        if number in self.ends_on:
+        if number in self.exits_on:
             self.end(128 + number)
 
     async def delete(self, _container_id: str) -> None:
@@ -63,11 +63,11 @@ class ScriptedRuntime:
     def end(self, code: int | None, *, oom_killed: bool = False) -> None:
         """Makes the container exit on its own."""
         assert self.controller is not None
-        self.controller.container_ended(ContainerExit(code, oom_killed, now_ms()))
+        self.controller.container_exited(ContainerExit(code, oom_killed, now_ms()))
 
 
 @dataclass
-class ScriptedPreparation:
+class ScriptedPreparer:
     """A fake preparation that succeeds, hangs or fails."""
 
     failure: TaskFailure | None = None
@@ -77,19 +77,19 @@ class ScriptedPreparation:
     released: int = 0
     detached: int = 0
 
-    held: Needs = field(default_factory=Needs)
-    prepared_with: list[Needs] = field(default_factory=list)
+    held: TaskDependencies = field(default_factory=TaskDependencies)
+    prepared_with: list[TaskDependencies] = field(default_factory=list)
 
-    def needs(self, _task: objects.Task) -> Needs:
+    def dependencies(self, _task: objects.Task) -> TaskDependencies:
         """Returns the scripted dependencies."""
         return self.held
 
-    async def prepare(self, task: objects.Task, needs: Needs) -> PreparedTask:
+    async def prepare(self, task: objects.Task, dependencies: TaskDependencies) -> PreparedTask:
         """Records the dependencies and follows the script."""
-        self.prepared_with.append(needs)
-        return await self.recall(task)
+        self.prepared_with.append(dependencies)
+        return await self.adopt(task)
 
-    async def recall(self, _task: objects.Task) -> PreparedTask:
+    async def adopt(self, _task: objects.Task) -> PreparedTask:
         """Returns the scripted settings."""
         if self.never:
             await asyncio.get_running_loop().create_future()
@@ -107,12 +107,12 @@ class ScriptedPreparation:
 
 
 @dataclass
-class Life:
+class TaskHarness:
     """A controller with fake dependencies, and the statuses that it has reported."""
 
     controller: TaskController
     runtime: ScriptedRuntime
-    preparation: ScriptedPreparation
+    preparer: ScriptedPreparer
     reported: list[types.TaskStatus]
 
     @property
@@ -126,7 +126,7 @@ class Life:
             while self.controller.status.state < state:  # noqa: ASYNC110 -- the controller has no event to wait for
                 await asyncio.sleep(0)
 
-    def want(self, state: types.TaskState.ValueType) -> None:
+    def set_desired_state(self, state: types.TaskState.ValueType) -> None:
         """Changes the desired state, as the leader would."""
         task = objects.Task()
         task.CopyFrom(self.controller.task)
@@ -134,38 +134,38 @@ class Life:
         self.controller.update(task)
 
 
-def make_life(
-    folder: Path,
+def make_harness(
+    directory: Path,
     *,
     runtime: ScriptedRuntime | None = None,
-    preparation: ScriptedPreparation | None = None,
+    preparer: ScriptedPreparer | None = None,
     desired: types.TaskState.ValueType = types.TASK_STATE_RUNNING,
     known: types.TaskState.ValueType = types.TASK_STATE_ASSIGNED,
     recorded: types.TaskStatus | None = None,
-    found: ContainerView | None = None,
-    remembered: Needs | None = None,
+    existing: ContainerView | None = None,
+    remembered: TaskDependencies | None = None,
     record: TaskRecord | None = None,
-) -> Life:
+) -> TaskHarness:
     runtime = runtime or ScriptedRuntime()
-    remembered = remembered or Needs()
-    preparation = preparation or ScriptedPreparation()
+    remembered = remembered or TaskDependencies()
+    preparer = preparer or ScriptedPreparer()
     reported: list[types.TaskStatus] = []
-    records = TaskRecords(folder)
-    around = TaskContext(
+    records = TaskRecords(directory)
+    context = TaskContext(
         node_id="n1",
         runtime=cast("Runtime", runtime),
-        preparation=cast("Preparation", preparation),
+        preparer=cast("TaskPreparer", preparer),
         records=records,
-        completions=Completions(folder.parent / "completions"),
+        completions=Completions(directory.parent / "completions"),
         report=lambda _task_id, status: reported.append(status),
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))
     if recorded is not None:
         records.write_task(task, remembered)
         record = TaskRecord(task, recorded, remembered)
-    controller = TaskController(task, around, record=record, found=found)
+    controller = TaskController(task, context, record=record, existing=existing)
     runtime.controller = controller
-    return Life(controller, runtime, preparation, reported)
+    return TaskHarness(controller, runtime, preparer, reported)
 
 
 def play(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -9,19 +9,19 @@ from pathlib import Path
 import pytest
 
 from orch_agent.daemon import manager_process
-from orch_agent.daemon.manager_process import ManagerChild, ManagerSettings, ManagerStartup
+from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 
-STUBBORN = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
+SLOW_TO_EXIT = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
 
 
 def test_second_stop_waits_for_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a node leaves while a demotion is stopping its manager, it waits for the process to exit."""
     started = tmp_path / "started"
-    monkeypatch.setattr(manager_process, "manager_command", lambda *_: ["sh", "-c", STUBBORN, str(started)])
+    monkeypatch.setattr(manager_process, "manager_command", lambda *_: ["sh", "-c", SLOW_TO_EXIT, str(started)])
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group, asyncio.timeout(20):
-            manager = ManagerChild(ManagerSettings(tmp_path, tmp_path, "n", "", "", "", ""), ManagerStartup(), group)
+            manager = ManagerRunner(ManagerSettings(tmp_path, tmp_path, "n", "", "", "", ""), ManagerStartup(), group)
             while not started.exists():  # noqa: ASYNC110 -- a file tells nobody
                 await asyncio.sleep(0.01)
             pid = manager._child.pid

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.assignments import Assignments, OutOfStep
+from orch_agent.assignments import Assignments, AssignmentSequenceError
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 
@@ -30,7 +30,7 @@ def test_complete_set_replaces_all_assignments() -> None:
     assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="1", changes=[put("a"), put("b")]))
     delta = assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="2", changes=[put("b"), put("c")]))
     assert delta is not None
-    assert set(assignments.held.tasks) == {"b", "c"}
+    assert set(assignments.assigned.tasks) == {"b", "c"}
     assert delta.tasks == {"b", "c"}
     assert delta.tasks_removed == {"a"}
 
@@ -39,16 +39,16 @@ def test_incremental_sets_must_be_in_sequence() -> None:
     """An INCREMENTAL set for a different state is rejected and changes nothing."""
     assignments = Assignments()
     assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="1", changes=[put("a")]))
-    with pytest.raises(OutOfStep):
+    with pytest.raises(AssignmentSequenceError):
         assignments.apply(
             dispatcher.AssignmentSet(type=INCREMENTAL, applies_to="7", results_in="8", changes=[remove("a")])
         )
-    assert set(assignments.held.tasks) == {"a"}
+    assert set(assignments.assigned.tasks) == {"a"}
     delta = assignments.apply(
         dispatcher.AssignmentSet(type=INCREMENTAL, applies_to="1", results_in="2", changes=[remove("a"), put("b")])
     )
     assert delta is not None
-    assert set(assignments.held.tasks) == {"b"}
+    assert set(assignments.assigned.tasks) == {"b"}
     assert delta.tasks_removed == {"a"}
 
 
@@ -56,12 +56,12 @@ def test_multipart_set_is_applied_with_its_last_part() -> None:
     """A multipart set has no effect before its last part, and an interrupted one is discarded."""
     assignments = Assignments()
     assert assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, changes=[put("a")], more=True)) is None
-    assert not assignments.held.tasks
+    assert not assignments.assigned.tasks
     assignments.reset()
     assert assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, changes=[put("b")], more=True)) is None
     delta = assignments.apply(dispatcher.AssignmentSet(type=COMPLETE, results_in="1", changes=[put("c")]))
     assert delta is not None
-    assert set(assignments.held.tasks) == {"b", "c"}
+    assert set(assignments.assigned.tasks) == {"b", "c"}
 
 
 def test_remove_and_add_in_one_set_is_an_update() -> None:
@@ -78,5 +78,5 @@ def test_remove_and_add_in_one_set_is_an_update() -> None:
 
 def test_unknown_kinds_are_refused() -> None:
     """An assignment of an unknown kind is not silently skipped."""
-    with pytest.raises(OutOfStep):
+    with pytest.raises(AssignmentSequenceError):
         Assignments().apply(dispatcher.AssignmentSet(type=COMPLETE, changes=[dispatcher.AssignmentChange()]))

@@ -13,9 +13,9 @@ from orch_proto.types_pb2 import BlockDeviceLimit, Limits, Resources
 
 def test_invalid_block_device_fails_the_task(tmp_path: Path) -> None:
     """A task does not start without a limit that it requested."""
-    for path, why in ((tmp_path / "none", "No such file"), (Path("/dev/null"), "not a block device")):
+    for path, reason in ((tmp_path / "none", "No such file"), (Path("/dev/null"), "not a block device")):
         limits = Limits(blkio_devices=[BlockDeviceLimit(path=str(path), weight=10)])
-        with pytest.raises(TaskFailure, match=why):
+        with pytest.raises(TaskFailure, match=reason):
             resources(limits, Resources())
 
 

@@ -2,33 +2,33 @@
 
 from __future__ import annotations
 
-from orch_agent.daemon.bootstrap import found_trust
+from orch_agent.daemon.bootstrap import create_trust
 from orch_agent.host.membership import NodeMembership
 from orch_rpc.certificates import CertificateRole, digest, is_issued_by
 from orch_rpc.tokens import parse_token
 
-FOUNDER = NodeMembership("node1", "cluster1", "10.0.0.1:2377", "0.0.0.0:2377", "10.0.0.1", ("10.0.0.1:2377",))
+FIRST_NODE = NodeMembership("node1", "cluster1", "10.0.0.1:2377", "0.0.0.0:2377", "10.0.0.1", ("10.0.0.1:2377",))
 
 
 def test_first_node_has_a_manager_certificate() -> None:
     """The first node's certificate has the manager role and is signed by the root CA in the Cluster object."""
-    founded = found_trust(FOUNDER)
-    assert founded.identity.role is CertificateRole.MANAGER
-    assert (founded.identity.name, founded.identity.cluster_id) == ("node1", "cluster1")
-    assert is_issued_by(founded.identity.certificate_pem, [founded.root_ca.certificate_pem])
+    trust = create_trust(FIRST_NODE)
+    assert trust.identity.role is CertificateRole.MANAGER
+    assert (trust.identity.name, trust.identity.cluster_id) == ("node1", "cluster1")
+    assert is_issued_by(trust.identity.certificate_pem, [trust.root_ca.certificate_pem])
 
 
 def test_first_token_pins_the_root_and_admits_workers() -> None:
     """The token that init prints contains the root's digest and the worker secret, not the manager secret."""
-    founded = found_trust(FOUNDER)
-    token = parse_token(founded.worker_token)
-    assert token.root_digest == digest(founded.root_ca.certificate_pem)
-    assert token.secret == founded.root_ca.join_tokens.worker != founded.root_ca.join_tokens.manager
+    trust = create_trust(FIRST_NODE)
+    token = parse_token(trust.worker_token)
+    assert token.root_digest == digest(trust.root_ca.certificate_pem)
+    assert token.secret == trust.root_ca.join_tokens.worker != trust.root_ca.join_tokens.manager
 
 
 def test_repr_contains_no_secrets() -> None:
     """Log lines and tracebacks that show the trust material reveal no key or token."""
-    founded = found_trust(FOUNDER)
-    shown = repr(founded)
-    assert founded.root_ca.join_tokens.worker not in shown
+    trust = create_trust(FIRST_NODE)
+    shown = repr(trust)
+    assert trust.root_ca.join_tokens.worker not in shown
     assert b"PRIVATE" not in shown.encode()

@@ -10,7 +10,7 @@ import pytest
 from orch_agent.runtime import ContainerExit
 from orch_agent.task.completions import Completions
 from orch_proto import types_pb2 as types
-from unit.agent.scripted import make_life, play
+from unit.agent.scripted import make_harness, play
 
 
 @pytest.mark.parametrize(("code", "expected"), [(0, "COMPLETE"), (1, "FAILED")])
@@ -18,12 +18,12 @@ def test_an_unreported_completion_survives_a_reboot(tmp_path: Path, code: int, e
     """A task that the leader believes to be running is reported as complete only if it was."""
 
     async def scenario() -> None:
-        before = make_life(tmp_path / "first-boot")
-        after = make_life(tmp_path / "second-boot", known=types.TASK_STATE_RUNNING)
+        before = make_harness(tmp_path / "first-boot")
+        after = make_harness(tmp_path / "second-boot", known=types.TASK_STATE_RUNNING)
         before.controller.task.job_iteration = after.controller.task.job_iteration = 1
         running = asyncio.create_task(before.controller.run())
         await before.until(types.TASK_STATE_RUNNING)
-        before.controller.container_ended(ContainerExit(code, oom_killed=False, finished_at_unix_ms=1))
+        before.controller.container_exited(ContainerExit(code, oom_killed=False, finished_at_unix_ms=1))
         await running
         await after.controller.run()
         assert after.states == [expected]

@@ -63,11 +63,11 @@ def test_capabilities_are_added_and_dropped() -> None:
 
 def test_limits_become_quota_shares_and_memory() -> None:
     """Half a CPU is 50 ms per 100 ms, a reserved CPU is 1024 shares, and memory is passed unchanged."""
-    wanted = resources(
+    desired = resources(
         types.Limits(nano_cpus=500_000_000, memory_bytes=64 << 20), types.Resources(nano_cpus=1_000_000_000)
     )
-    assert wanted["cpu"] == {"quota": 50_000, "period": 100_000, "shares": 1024}
-    assert wanted["memory"] == {"limit": 64 << 20}
+    assert desired["cpu"] == {"quota": 50_000, "period": 100_000, "shares": 1024}
+    assert desired["memory"] == {"limit": 64 << 20}
 
 
 def test_open_files_are_limited_by_default() -> None:
@@ -79,7 +79,7 @@ def test_open_files_are_limited_by_default() -> None:
 
 def test_every_configuration_compiles() -> None:
     """The runtime accepts the configurations that the agent generates."""
-    wish = task(
+    request = task(
         cap_add=["NET_ADMIN"],
         sysctls={"net.core.somaxconn": "1024"},
         ulimits=[types.Ulimit(name="core", soft=0, hard=0)],
@@ -88,9 +88,9 @@ def test_every_configuration_compiles() -> None:
         shm_size_bytes=1 << 20,
         oom_score_adj=100,
     )
-    config = container_config(wish, IMAGE, ("/entry",), (), NODE)
+    config = container_config(request, IMAGE, ("/entry",), (), NODE)
     rootfs = OverlayRootfs(lower=("/l",), upper="/u", work="/w")
-    plan = compile_config(config, rootfs=rootfs, container_id=wish.id)
+    plan = compile_config(config, rootfs=rootfs, container_id=request.id)
     assert plan["hostname"] == "web-2"
     assert plan["rootfs"]["readonly"] is True
     assert ["net/core/somaxconn", "1024"] in plan["sysctls"]

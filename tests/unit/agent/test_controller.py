@@ -13,27 +13,27 @@ from orch_agent.errors import TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task import controller, record
 from orch_agent.task.controller import now_ms
-from orch_agent.task.dependencies import Needs
+from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.record import TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from unit.agent.scripted import ScriptedPreparation, ScriptedRuntime, make_life, play
+from unit.agent.scripted import ScriptedPreparer, ScriptedRuntime, make_harness, play
 
 
 def test_successful_exit_completes_the_task(tmp_path: Path) -> None:
     """Every state is reported once and in order, and the task's resources are released."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.runtime.end(0)
-        await living
-        assert life.states == ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING", "COMPLETE"]
-        assert life.reported[-1].container.exit_code == 0
-        assert (life.runtime.deleted, life.preparation.released, life.preparation.detached) == (1, 1, 1)
-        assert life.controller.is_put_away
+        harness = make_harness(tmp_path)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.runtime.end(0)
+        await running_task
+        assert harness.states == ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING", "COMPLETE"]
+        assert harness.reported[-1].container.exit_code == 0
+        assert (harness.runtime.deleted, harness.preparer.released, harness.preparer.detached) == (1, 1, 1)
+        assert harness.controller.is_cleaned_up
 
     play(scenario)
 
@@ -58,12 +58,12 @@ def test_failure_details_are_reported(
     """A failed task reports its exit code, a reason and a message."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.runtime.end(code, oom_killed=oom_killed)
-        await living
-        last = life.reported[-1]
+        harness = make_harness(tmp_path)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.runtime.end(code, oom_killed=oom_killed)
+        await running_task
+        last = harness.reported[-1]
         assert last.state == types.TASK_STATE_FAILED
         assert last.reason == reason
         assert words in last.error
@@ -76,22 +76,22 @@ def test_warnings_stay_in_the_status(tmp_path: Path) -> None:
     """Warnings about an unpublished port and an unapplied limit are both reported, even after a pause."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path, runtime=ScriptedRuntime(warnings=("memory limit not set",)))
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        assert life.reported[-1].message == "started; memory limit not set"
-        life.controller.tracker.note_pause(paused=True)
-        life.controller.tracker.note_unpublished("port 81 is not published")
-        assert life.reported[-1].message == "paused"
-        assert life.reported[-1].paused
-        life.controller.tracker.note_pause(paused=False)
-        assert life.reported[-1].message == "resumed; memory limit not set; port 81 is not published"
-        life.controller.tracker.note_unpublished("port 82 is not published")
-        assert life.reported[-1].message == "resumed; memory limit not set; port 82 is not published"
-        assert life.reported[-1].notice == "memory limit not set; port 82 is not published"
-        assert not life.reported[-1].paused
-        life.runtime.end(0)
-        await living
+        harness = make_harness(tmp_path, runtime=ScriptedRuntime(warnings=("memory limit not set",)))
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        assert harness.reported[-1].message == "started; memory limit not set"
+        harness.controller.tracker.record_pause(paused=True)
+        harness.controller.tracker.record_port_problem("port 81 is not published")
+        assert harness.reported[-1].message == "paused"
+        assert harness.reported[-1].paused
+        harness.controller.tracker.record_pause(paused=False)
+        assert harness.reported[-1].message == "resumed; memory limit not set; port 81 is not published"
+        harness.controller.tracker.record_port_problem("port 82 is not published")
+        assert harness.reported[-1].message == "resumed; memory limit not set; port 82 is not published"
+        assert harness.reported[-1].notice == "memory limit not set; port 82 is not published"
+        assert not harness.reported[-1].paused
+        harness.runtime.end(0)
+        await running_task
 
     play(scenario)
 
@@ -100,17 +100,17 @@ def test_task_waits_in_ready_for_its_desired_state(tmp_path: Path) -> None:
     """A replacement is prepared but not started until its delay has passed."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path, desired=types.TASK_STATE_READY)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_READY)
+        harness = make_harness(tmp_path, desired=types.TASK_STATE_READY)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_READY)
         for _ in range(50):
             await asyncio.sleep(0)
-        assert life.runtime.runs == 0
-        life.want(types.TASK_STATE_RUNNING)
-        await life.until(types.TASK_STATE_RUNNING)
-        assert life.runtime.runs == 1
-        life.runtime.end(0)
-        await living
+        assert harness.runtime.runs == 0
+        harness.set_desired_state(types.TASK_STATE_RUNNING)
+        await harness.until(types.TASK_STATE_RUNNING)
+        assert harness.runtime.runs == 1
+        harness.runtime.end(0)
+        await running_task
 
     play(scenario)
 
@@ -119,14 +119,14 @@ def test_stopped_task_is_signalled_and_ends_in_shutdown(tmp_path: Path) -> None:
     """A requested stop is not a failure, whatever the exit code."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.want(types.TASK_STATE_SHUTDOWN)
-        await living
-        assert life.runtime.signals == [signal.SIGTERM]
-        assert life.states[-1] == "SHUTDOWN"
-        assert life.reported[-1].container.exit_code == 143
+        harness = make_harness(tmp_path)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
+        await running_task
+        assert harness.runtime.signals == [signal.SIGTERM]
+        assert harness.states[-1] == "SHUTDOWN"
+        assert harness.reported[-1].container.exit_code == 143
 
     play(scenario)
 
@@ -135,12 +135,12 @@ def test_task_is_killed_after_the_grace_period(tmp_path: Path) -> None:
     """A process that ignores its stop signal gets SIGKILL when the grace period expires."""
 
     async def scenario() -> None:
-        runtime = ScriptedRuntime(ends_on=(signal.SIGKILL,))
-        life = make_life(tmp_path, runtime=runtime, preparation=ScriptedPreparation(grace_s=0.01))
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.want(types.TASK_STATE_SHUTDOWN)
-        await living
+        runtime = ScriptedRuntime(exits_on=(signal.SIGKILL,))
+        harness = make_harness(tmp_path, runtime=runtime, preparer=ScriptedPreparer(grace_s=0.01))
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
+        await running_task
         assert runtime.signals == [signal.SIGTERM, signal.SIGKILL]
 
     play(scenario)
@@ -150,14 +150,14 @@ def test_task_stopped_during_preparation_never_starts(tmp_path: Path) -> None:
     """Preparation is cancelled and its resources are released."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path, preparation=ScriptedPreparation(never=True))
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_PREPARING)
-        life.want(types.TASK_STATE_REMOVE)
-        await living
-        assert life.runtime.runs == 0
-        assert life.states[-1] == "SHUTDOWN"
-        assert life.preparation.released == 1
+        harness = make_harness(tmp_path, preparer=ScriptedPreparer(never=True))
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_PREPARING)
+        harness.set_desired_state(types.TASK_STATE_REMOVE)
+        await running_task
+        assert harness.runtime.runs == 0
+        assert harness.states[-1] == "SHUTDOWN"
+        assert harness.preparer.released == 1
 
     play(scenario)
 
@@ -167,15 +167,15 @@ def test_preparation_errors_reject_and_start_errors_fail(tmp_path: Path) -> None
 
     async def scenario() -> None:
         missing = TaskFailure("image web:1 is not on this node", types.FAILURE_REASON_IMAGE)
-        life = make_life(tmp_path / "a", preparation=ScriptedPreparation(failure=missing))
-        await life.controller.run()
-        assert life.states[-1] == "REJECTED"
-        assert life.reported[-1].error == str(missing)
-        life = make_life(tmp_path / "b", runtime=ScriptedRuntime(refuses="exec /nope: no such file"))
-        await life.controller.run()
-        assert life.states[-1] == "FAILED"
-        assert "exec /nope" in life.reported[-1].error
-        assert life.reported[-1].reason == types.FAILURE_REASON_START
+        harness = make_harness(tmp_path / "a", preparer=ScriptedPreparer(failure=missing))
+        await harness.controller.run()
+        assert harness.states[-1] == "REJECTED"
+        assert harness.reported[-1].error == str(missing)
+        harness = make_harness(tmp_path / "b", runtime=ScriptedRuntime(refuses="exec /nope: no such file"))
+        await harness.controller.run()
+        assert harness.states[-1] == "FAILED"
+        assert "exec /nope" in harness.reported[-1].error
+        assert harness.reported[-1].reason == types.FAILURE_REASON_START
 
     play(scenario)
 
@@ -186,12 +186,21 @@ def test_health_check_gates_the_running_state(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         runtime = ScriptedRuntime(probes=[1, 1, 0, 1])
-        life = make_life(tmp_path, runtime=runtime, preparation=ScriptedPreparation(health=plan))
-        await life.controller.run()
-        assert life.states == ["ACCEPTED", "PREPARING", "READY", "STARTING", "STARTING", "RUNNING", "RUNNING", "FAILED"]
-        assert "waiting for the health check" in life.reported[4].message
-        assert life.reported[-2].health.state == types.HEALTH_STATE_UNHEALTHY
-        last = life.reported[-1]
+        harness = make_harness(tmp_path, runtime=runtime, preparer=ScriptedPreparer(health=plan))
+        await harness.controller.run()
+        assert harness.states == [
+            "ACCEPTED",
+            "PREPARING",
+            "READY",
+            "STARTING",
+            "STARTING",
+            "RUNNING",
+            "RUNNING",
+            "FAILED",
+        ]
+        assert "waiting for the health check" in harness.reported[4].message
+        assert harness.reported[-2].health.state == types.HEALTH_STATE_UNHEALTHY
+        last = harness.reported[-1]
         assert last.reason == types.FAILURE_REASON_UNHEALTHY
         assert "probe said 1" in last.error
         assert last.health.state == types.HEALTH_STATE_UNHEALTHY
@@ -205,17 +214,17 @@ def test_running_container_is_adopted(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
-        found = ContainerView("t1", 4711, now_ms(), None)
-        life = make_life(tmp_path, recorded=recorded, found=found)
-        living = asyncio.create_task(life.controller.run())
+        existing = ContainerView("t1", 4711, now_ms(), None)
+        harness = make_harness(tmp_path, recorded=recorded, existing=existing)
+        running_task = asyncio.create_task(harness.controller.run())
         for _ in range(50):
             await asyncio.sleep(0)
-        assert not living.done()
-        life.runtime.end(7)
-        await living
-        assert life.runtime.runs == 0
-        assert life.states == ["FAILED"]
-        assert life.reported[-1].container.exit_code == 7
+        assert not running_task.done()
+        harness.runtime.end(7)
+        await running_task
+        assert harness.runtime.runs == 0
+        assert harness.states == ["FAILED"]
+        assert harness.reported[-1].container.exit_code == 7
 
     play(scenario)
 
@@ -225,11 +234,11 @@ def test_exit_code_survives_agent_downtime(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
-        found = ContainerView("t1", 4711, now_ms(), ContainerExit(9, oom_killed=False, finished_at_unix_ms=now_ms()))
-        life = make_life(tmp_path, recorded=recorded, found=found)
-        await life.controller.run()
-        assert life.states == ["FAILED"]
-        assert life.reported[-1].container.exit_code == 9
+        existing = ContainerView("t1", 4711, now_ms(), ContainerExit(9, oom_killed=False, finished_at_unix_ms=now_ms()))
+        harness = make_harness(tmp_path, recorded=recorded, existing=existing)
+        await harness.controller.run()
+        assert harness.states == ["FAILED"]
+        assert harness.reported[-1].container.exit_code == 9
 
     play(scenario)
 
@@ -241,13 +250,15 @@ def test_a_task_is_never_started_twice(tmp_path: Path, from_record: bool) -> Non
     async def scenario() -> None:
         if from_record:
             started = types.ContainerStatus(container_id="t", pid=7)
-            life = make_life(tmp_path, recorded=types.TaskStatus(state=types.TASK_STATE_RUNNING, container=started))
+            harness = make_harness(
+                tmp_path, recorded=types.TaskStatus(state=types.TASK_STATE_RUNNING, container=started)
+            )
         else:
-            life = make_life(tmp_path, known=types.TASK_STATE_RUNNING)
-        await life.controller.run()
-        assert life.runtime.runs == 0
-        assert life.reported[-1].reason == types.FAILURE_REASON_LOST
-        assert life.states == ["FAILED"]
+            harness = make_harness(tmp_path, known=types.TASK_STATE_RUNNING)
+        await harness.controller.run()
+        assert harness.runtime.runs == 0
+        assert harness.reported[-1].reason == types.FAILURE_REASON_LOST
+        assert harness.states == ["FAILED"]
 
     play(scenario)
 
@@ -256,14 +267,14 @@ def test_interrupted_start_is_retried(tmp_path: Path) -> None:
     """A task is started if the agent died before the request reached the runtime."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path, recorded=types.TaskStatus(state=types.TASK_STATE_STARTING))
-        living = asyncio.get_running_loop().create_task(life.controller.run())
-        while "RUNNING" not in life.states:  # noqa: ASYNC110 -- the controller tells nobody else
+        harness = make_harness(tmp_path, recorded=types.TaskStatus(state=types.TASK_STATE_STARTING))
+        running_task = asyncio.get_running_loop().create_task(harness.controller.run())
+        while "RUNNING" not in harness.states:  # noqa: ASYNC110 -- the controller tells nobody else
             await asyncio.sleep(0)
-        assert life.states == ["RUNNING"]
-        assert life.runtime.runs == 1
-        living.cancel()
-        await asyncio.wait({living})
+        assert harness.states == ["RUNNING"]
+        assert harness.runtime.runs == 1
+        running_task.cancel()
+        await asyncio.wait({running_task})
 
     play(scenario)
 
@@ -273,10 +284,10 @@ def test_final_status_is_resent_after_a_restart(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_COMPLETE)
-        life = make_life(tmp_path, recorded=recorded)
-        await life.controller.run()
-        assert life.states == ["COMPLETE"]
-        assert (life.runtime.runs, life.runtime.deleted, life.preparation.detached) == (0, 1, 1)
+        harness = make_harness(tmp_path, recorded=recorded)
+        await harness.controller.run()
+        assert harness.states == ["COMPLETE"]
+        assert (harness.runtime.runs, harness.runtime.deleted, harness.preparer.detached) == (0, 1, 1)
 
     play(scenario)
 
@@ -285,13 +296,13 @@ def test_desired_state_never_goes_back(tmp_path: Path) -> None:
     """An assignment that would lower the desired state is ignored."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.want(types.TASK_STATE_SHUTDOWN)
-        life.want(types.TASK_STATE_RUNNING)
-        await living
-        assert life.states[-1] == "SHUTDOWN"
+        harness = make_harness(tmp_path)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
+        harness.set_desired_state(types.TASK_STATE_RUNNING)
+        await running_task
+        assert harness.states[-1] == "SHUTDOWN"
 
     play(scenario)
 
@@ -301,13 +312,13 @@ def test_interrupted_start_uses_recorded_dependencies(tmp_path: Path, state: typ
     """A restarted agent has no assignments yet, so it prepares the task with the recorded networks and secrets."""
 
     async def scenario() -> None:
-        remembered = Needs(networks={"n": objects.Network(id="n")}, secrets={"s": objects.Secret(id="s")})
-        life = make_life(tmp_path, recorded=types.TaskStatus(state=state), remembered=remembered)
-        living = asyncio.get_running_loop().create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        assert life.preparation.prepared_with == [remembered]
-        living.cancel()
-        await asyncio.wait({living})
+        remembered = TaskDependencies(networks={"n": objects.Network(id="n")}, secrets={"s": objects.Secret(id="s")})
+        harness = make_harness(tmp_path, recorded=types.TaskStatus(state=state), remembered=remembered)
+        running_task = asyncio.get_running_loop().create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        assert harness.preparer.prepared_with == [remembered]
+        running_task.cancel()
+        await asyncio.wait({running_task})
 
     play(scenario)
 
@@ -316,22 +327,22 @@ def test_requested_stop_during_agent_downtime_is_not_a_failure(tmp_path: Path) -
     """A container that was asked to stop and exited while the agent was down is reported as stopped."""
 
     async def scenario() -> None:
-        runtime = ScriptedRuntime(ends_on=())
-        life = make_life(tmp_path, runtime=runtime)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.want(types.TASK_STATE_SHUTDOWN)
+        runtime = ScriptedRuntime(exits_on=())
+        harness = make_harness(tmp_path, runtime=runtime)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
         while not runtime.signals:  # noqa: ASYNC110 -- nobody is told
             await asyncio.sleep(0)
-        living.cancel()
-        await asyncio.wait({living})
+        running_task.cancel()
+        await asyncio.wait({running_task})
         end = ContainerExit(143, oom_killed=False, finished_at_unix_ms=now_ms())
-        next_life = make_life(
-            tmp_path, record=TaskRecords(tmp_path).load()[0], found=ContainerView("t1", 4711, now_ms(), end)
+        restarted = make_harness(
+            tmp_path, record=TaskRecords(tmp_path).load()[0], existing=ContainerView("t1", 4711, now_ms(), end)
         )
-        await next_life.controller.run()
-        assert next_life.states == ["SHUTDOWN"]
-        assert next_life.reported[-1].container.exit_code == 143
+        await restarted.controller.run()
+        assert restarted.states == ["SHUTDOWN"]
+        assert restarted.reported[-1].container.exit_code == 143
 
     play(scenario)
 
@@ -340,26 +351,26 @@ def test_full_disk_stops_no_task_and_loses_no_status(tmp_path: Path, monkeypatch
     """A status that cannot be saved is still reported, and the container is kept until the write succeeds."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path)
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_STARTING)
+        harness = make_harness(tmp_path)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_STARTING)
         write = os.write
         monkeypatch.setattr(record.os, "write", lambda descriptor, data: write(descriptor, data[:1]))
         monkeypatch.setattr(controller, "RECORD_RETRY_S", 0.001)
-        await life.until(types.TASK_STATE_RUNNING)
-        life.runtime.end(7)
-        await life.until(types.TASK_STATE_FAILED)
-        assert life.reported[-1].container.exit_code == 7
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.runtime.end(7)
+        await harness.until(types.TASK_STATE_FAILED)
+        assert harness.reported[-1].container.exit_code == 7
         for _ in range(20):
             await asyncio.sleep(0.001)
-        assert not living.done()
-        assert life.runtime.deleted == 0
+        assert not running_task.done()
+        assert harness.runtime.deleted == 0
         monkeypatch.undo()
-        await living
+        await running_task
         (remembered,) = TaskRecords(tmp_path).load()
         assert remembered.status is not None
         assert remembered.status.container.exit_code == 7
-        assert life.runtime.deleted == 1
+        assert harness.runtime.deleted == 1
 
     play(scenario)
 
@@ -368,16 +379,16 @@ def test_hooks_run_after_start_and_before_stop(tmp_path: Path) -> None:
     """A failed post_start hook fails the task with its error, and pre_stop hooks run before the stop signal."""
 
     async def scenario(codes: list[int]) -> list[str]:
-        life = make_life(tmp_path / str(codes[0]), runtime=ScriptedRuntime(probes=codes))
-        life.controller.task.spec.container.post_start.add(command=["first"])
-        life.controller.task.spec.container.pre_stop.add(command=["last"])
-        living = asyncio.create_task(life.controller.run())
+        harness = make_harness(tmp_path / str(codes[0]), runtime=ScriptedRuntime(probes=codes))
+        harness.controller.task.spec.container.post_start.add(command=["first"])
+        harness.controller.task.spec.container.pre_stop.add(command=["last"])
+        running_task = asyncio.create_task(harness.controller.run())
         if not codes[0]:
-            await life.until(types.TASK_STATE_RUNNING)
-            life.want(types.TASK_STATE_SHUTDOWN)
-        await living
-        assert life.runtime.signals == [signal.SIGTERM]
-        return [*life.states[-2:], life.reported[-1].error]
+            await harness.until(types.TASK_STATE_RUNNING)
+            harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
+        await running_task
+        assert harness.runtime.signals == [signal.SIGTERM]
+        return [*harness.states[-2:], harness.reported[-1].error]
 
     well, badly = asyncio.run(scenario([0, 9])), asyncio.run(scenario([4, 0]))
     assert well == ["RUNNING", "SHUTDOWN", ""]

@@ -21,22 +21,22 @@ from orch_agent.containers.copy_worker import (
 )
 from unit.images import archives
 
-WISH: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
+JOB: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[tuple[Path, int]]:
     """A root directory and its descriptor, with a sibling directory that must not change."""
-    folder = tmp_path / "root"
-    (folder / "data").mkdir(parents=True)
+    directory = tmp_path / "root"
+    (directory / "data").mkdir(parents=True)
     (tmp_path / "neighbour").mkdir()
-    descriptor = os.open(folder, os.O_PATH)
-    yield folder, descriptor
+    descriptor = os.open(directory, os.O_PATH)
+    yield directory, descriptor
     os.close(descriptor)
     assert list((tmp_path / "neighbour").iterdir()) == []
 
 
-def tar_of(*entries: tuple[str, bytes | None]) -> io.BytesIO:
+def make_tar(*entries: tuple[str, bytes | None]) -> io.BytesIO:
     """Builds a tar archive. Entries without content become directories."""
     target = io.BytesIO()
     with tarfile.open(fileobj=target, mode="w") as tar:
@@ -51,7 +51,7 @@ def tar_of(*entries: tuple[str, bytes | None]) -> io.BytesIO:
 
 
 def file_in(descriptor: int, path: str, content: bytes = b"new") -> None:
-    copy_in(descriptor, {**WISH, "path": path, "source_name": "f"}, tar_of(("f", content)))
+    copy_in(descriptor, {**JOB, "path": path, "source_name": "f"}, make_tar(("f", content)))
 
 
 def names_out(descriptor: int, path: str, *, follow_link: bool = False) -> dict[str, tarfile.TarInfo]:
@@ -64,16 +64,16 @@ def names_out(descriptor: int, path: str, *, follow_link: bool = False) -> dict[
 
 def test_file_destinations(root: tuple[Path, int]) -> None:
     """A file is copied into a directory, to a new name or over a file, but not into a missing directory."""
-    folder, descriptor = root
+    directory, descriptor = root
     file_in(descriptor, "/data")
-    assert (folder / "data/f").read_bytes() == b"new"
-    assert (folder / "data/f").stat().st_mode & 0o777 == 0o640
+    assert (directory / "data/f").read_bytes() == b"new"
+    assert (directory / "data/f").stat().st_mode & 0o777 == 0o640
     file_in(descriptor, "/data/other")
-    assert (folder / "data/other").read_bytes() == b"new"
-    inode = (folder / "data/other").stat().st_ino
+    assert (directory / "data/other").read_bytes() == b"new"
+    inode = (directory / "data/other").stat().st_ino
     file_in(descriptor, "/data/other", b"newer")
-    assert (folder / "data/other").read_bytes() == b"newer"
-    assert (folder / "data/other").stat().st_ino == inode, "a file that is there is written over, as mounts need it"
+    assert (directory / "data/other").read_bytes() == b"newer"
+    assert (directory / "data/other").stat().st_ino == inode, "a file that is there is written over, as mounts need it"
     for missing in ("/no/where", "/nowhere/"):
         with pytest.raises(CopyFailedError) as caught:
             file_in(descriptor, missing)
@@ -82,25 +82,25 @@ def test_file_destinations(root: tuple[Path, int]) -> None:
 
 def test_directory_destinations(root: tuple[Path, int]) -> None:
     """A directory or its contents are copied into a directory or to a new name, but never over a file."""
-    folder, descriptor = root
-    wish = {**WISH, "source_name": "t", "source_is_directory": True}
+    directory, descriptor = root
+    request = {**JOB, "source_name": "t", "source_is_directory": True}
     entries = (("t", None), ("t/sub", None), ("t/sub/a", b"A"))
-    copy_in(descriptor, {**wish, "path": "/data"}, tar_of(*entries))
-    copy_in(descriptor, {**wish, "path": "/fresh"}, tar_of(*entries))
-    copy_in(descriptor, {**wish, "path": "/data", "contents_only": True}, tar_of(*entries))
+    copy_in(descriptor, {**request, "path": "/data"}, make_tar(*entries))
+    copy_in(descriptor, {**request, "path": "/fresh"}, make_tar(*entries))
+    copy_in(descriptor, {**request, "path": "/data", "contents_only": True}, make_tar(*entries))
     for place in ("data/t/sub/a", "fresh/sub/a", "data/sub/a"):
-        assert (folder / place).read_bytes() == b"A"
+        assert (directory / place).read_bytes() == b"A"
     with pytest.raises(CopyFailedError, match="cannot overwrite a file"):
-        copy_in(descriptor, {**wish, "path": "/fresh/sub/a"}, tar_of(*entries))
+        copy_in(descriptor, {**request, "path": "/fresh/sub/a"}, make_tar(*entries))
 
 
 @pytest.mark.parametrize("target", ["../../neighbour", "{outside}"])
 def test_symlinks_cannot_escape_the_root(root: tuple[Path, int], target: str) -> None:
     """Absolute links and links with ".." resolve inside the root, so nothing outside is read or written."""
-    folder, descriptor = root
-    (folder / "data/link").symlink_to(target.format(outside=folder.parent / "neighbour"))
-    (folder.parent / "secret").write_text("secret")
-    (folder / "data/peek").symlink_to(folder.parent / "secret")
+    directory, descriptor = root
+    (directory / "data/link").symlink_to(target.format(outside=directory.parent / "neighbour"))
+    (directory.parent / "secret").write_text("secret")
+    (directory / "data/peek").symlink_to(directory.parent / "secret")
     with pytest.raises(CopyFailedError):
         file_in(descriptor, "/data/link/f")
     with pytest.raises(CopyFailedError):
@@ -128,19 +128,19 @@ def test_escaping_entry_names_are_refused(root: tuple[Path, int], name: str) -> 
     with pytest.raises(CopyFailedError) as caught:
         copy_in(
             descriptor,
-            {**WISH, "path": "/data", "source_name": "t", "source_is_directory": True},
-            tar_of(("t", None), (name, b"x")),
+            {**JOB, "path": "/data", "source_name": "t", "source_is_directory": True},
+            make_tar(("t", None), (name, b"x")),
         )
     assert caught.value.code == "INVALID_ARGUMENT"
 
 
 def test_directory_is_archived_completely(root: tuple[Path, int]) -> None:
     """Files, symbolic links, hard links and FIFOs are archived without opening anything that could block."""
-    folder, descriptor = root
-    (folder / "data/a").write_text("A")
-    (folder / "data/hard").hardlink_to(folder / "data/a")
-    (folder / "data/link").symlink_to("a")
-    os.mkfifo(folder / "data/pipe")
+    directory, descriptor = root
+    (directory / "data/a").write_text("A")
+    (directory / "data/hard").hardlink_to(directory / "data/a")
+    (directory / "data/link").symlink_to("a")
+    os.mkfifo(directory / "data/pipe")
     found = names_out(descriptor, "/data")
     assert set(found) == {"data", "data/a", "data/hard", "data/link", "data/pipe"}
     assert found["data/a"].size == 1
@@ -152,7 +152,7 @@ def test_invalid_archive_is_reported(root: tuple[Path, int]) -> None:
     """Input that is not a tar archive is refused with a clear error."""
     _, descriptor = root
     with pytest.raises(CopyFailedError, match="not a valid tar"):
-        copy_in(descriptor, {**WISH, "path": "/data"}, io.BytesIO(b"nonsense" * 200))
+        copy_in(descriptor, {**JOB, "path": "/data"}, io.BytesIO(b"nonsense" * 200))
 
 
 def test_names_of_copies() -> None:
@@ -162,32 +162,32 @@ def test_names_of_copies() -> None:
 
 def test_file_swapped_for_a_fifo_is_not_written(root: tuple[Path, int]) -> None:
     """If the container replaces the destination after it was checked, the copy fails without writing anything."""
-    folder, descriptor = root
-    os.mkfifo(folder / "data/f")
-    reader = os.open(folder / "data/f", os.O_RDONLY | os.O_NONBLOCK)
+    directory, descriptor = root
+    os.mkfifo(directory / "data/f")
+    reader = os.open(directory / "data/f", os.O_RDONLY | os.O_NONBLOCK)
     unpacker = ContainerUnpacker(descriptor, Destination("/data/f", "f", in_place=True), keep_owners=True)
-    with tarfile.open(fileobj=tar_of(("f", b"secret"))) as tar, pytest.raises(CopyFailedError, match="regular file"):
-        unpacker.place_all(tar)
+    with tarfile.open(fileobj=make_tar(("f", b"secret"))) as tar, pytest.raises(CopyFailedError, match="regular file"):
+        unpacker.extract_all(tar)
     assert os.read(reader, 10) == b""
     os.close(reader)
 
 
 def test_extended_attributes_are_copied(root: tuple[Path, int]) -> None:
     """User attributes are copied in both directions, including binary values. Overlayfs attributes are not."""
-    folder, descriptor = root
-    (folder / "data/a").write_text("A")
+    directory, descriptor = root
+    (directory / "data/a").write_text("A")
     value = b"\xff\x00=\n"
     try:
-        for path in (folder / "data", folder / "data/a"):
+        for path in (directory / "data", directory / "data/a"):
             os.setxattr(path, "user.colour", value)
     except OSError:
         pytest.skip("this file system has no extended attributes")
-    os.setxattr(folder / "data/a", "user.overlay.opaque", b"y")
+    os.setxattr(directory / "data/a", "user.overlay.opaque", b"y")
     packed = io.BytesIO()
     copy_out(descriptor, {"path": "/data", "follow_link": False}, packed)
     packed.seek(0)
-    copy_in(descriptor, {**WISH, "path": "/copy", "source_name": "data", "source_is_directory": True}, packed)
-    for path in (folder / "copy", folder / "copy/a"):
+    copy_in(descriptor, {**JOB, "path": "/copy", "source_name": "data", "source_is_directory": True}, packed)
+    for path in (directory / "copy", directory / "copy/a"):
         assert os.listxattr(path) == ["user.colour"]
         assert os.getxattr(path, "user.colour") == value
     hostile = io.BytesIO()
@@ -197,18 +197,18 @@ def test_extended_attributes_are_copied(root: tuple[Path, int]) -> None:
         info.pax_headers = {"SCHILY.xattr.trusted.overlay.opaque": "y", "SCHILY.xattr.user.overlay.opaque": "y"}
         tar.addfile(info)
     hostile.seek(0)
-    copy_in(descriptor, {**WISH, "path": "/data", "source_name": "f"}, hostile)
-    assert os.listxattr(folder / "data/f") == []
+    copy_in(descriptor, {**JOB, "path": "/data", "source_name": "f"}, hostile)
+    assert os.listxattr(directory / "data/f") == []
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="new directories belong to root")
 def test_devices_are_skipped_and_parents_are_created(root: tuple[Path, int]) -> None:
     """An archive may hold device nodes, and need not list its directories."""
-    folder, descriptor = root
+    directory, descriptor = root
     device = archives.entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
     raw = archives.tar(device, archives.hardlink("alias", "null"), archives.entry("a/b/c", b"x"))
-    copy_in(descriptor, {**WISH, "path": "/data"}, io.BytesIO(raw))
-    assert sorted(path.name for path in (folder / "data").rglob("*")) == ["a", "b", "c"]
+    copy_in(descriptor, {**JOB, "path": "/data"}, io.BytesIO(raw))
+    assert sorted(path.name for path in (directory / "data").rglob("*")) == ["a", "b", "c"]
 
 
 def test_link_into_proc_is_not_written(tmp_path: Path) -> None:

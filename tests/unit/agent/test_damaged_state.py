@@ -9,7 +9,7 @@ import pytest
 
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.observability.logs import parse_record
-from orch_agent.task.dependencies import Needs
+from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.store import VolumeStore
 from orch_cli.contexts import Context, ContextStore
@@ -83,7 +83,7 @@ def test_task_record(tmp_path: Path, damage: Damage) -> None:
     for name in "ab":
         task = Task(id=name, desired_state=TASK_STATE_RUNNING)
         task.spec.container.image = "image"
-        records.write_task(task, Needs())
+        records.write_task(task, TaskDependencies())
         records.write_status(name, TaskStatus(state=TASK_STATE_RUNNING))
     damage(tmp_path / "a/task.pb")
     damage(tmp_path / "b/status.pb")

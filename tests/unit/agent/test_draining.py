@@ -11,23 +11,25 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.task.draining import Departure, has_clients
+from orch_agent.task.draining import ConnectionDrain, has_clients
 from orch_agent.task.preparation import PreparedTask
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from unit.agent.scripted import ScriptedPreparation, make_life, play
+from unit.agent.scripted import ScriptedPreparer, make_harness, play
 
 
 @dataclass
-class Patient(ScriptedPreparation):
+class LongStopDelay(ScriptedPreparer):
     """A preparation whose stop delay is longer than any test."""
 
     delay_s: float = 3600.0
 
-    async def recall(self, task: objects.Task) -> PreparedTask:
+    async def adopt(self, task: objects.Task) -> PreparedTask:
         """Returns the scripted settings with the long delay."""
-        made = await super().recall(task)
-        return PreparedTask(made.image_id, made.request, made.health, made.stop_signal, made.stop_grace_s, self.delay_s)
+        created = await super().adopt(task)
+        return PreparedTask(
+            created.image_id, created.request, created.health, created.stop_signal, created.stop_grace_s, self.delay_s
+        )
 
 
 @pytest.mark.parametrize("at_once", [False, True])
@@ -35,17 +37,17 @@ def test_task_is_signalled_once_drained(tmp_path: Path, at_once: bool) -> None: 
     """The signal waits for the leader's confirmation, but not for the rest of the stop delay."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path, preparation=Patient())
-        life.controller.task.networks.add(network_id="n")
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.want(types.TASK_STATE_SHUTDOWN)
+        harness = make_harness(tmp_path, preparer=LongStopDelay())
+        harness.controller.task.networks.add(network_id="n")
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
         for _ in range(50):
             await asyncio.sleep(0)
-        assert life.runtime.signals == []
-        life.controller.departure.mark_drained(at_once=at_once)
-        await living
-        assert life.runtime.signals == [signal.SIGTERM]
+        assert harness.runtime.signals == []
+        harness.controller.drain.mark_drained(at_once=at_once)
+        await running_task
+        assert harness.runtime.signals == [signal.SIGTERM]
 
     play(scenario)
 
@@ -54,13 +56,13 @@ def test_task_is_signalled_after_its_delay_without_a_leader(tmp_path: Path) -> N
     """A missing leader does not keep a task running."""
 
     async def scenario() -> None:
-        life = make_life(tmp_path, preparation=Patient(delay_s=0.01))
-        life.controller.task.networks.add(network_id="n")
-        living = asyncio.create_task(life.controller.run())
-        await life.until(types.TASK_STATE_RUNNING)
-        life.want(types.TASK_STATE_SHUTDOWN)
-        await living
-        assert life.runtime.signals == [signal.SIGTERM]
+        harness = make_harness(tmp_path, preparer=LongStopDelay(delay_s=0.01))
+        harness.controller.task.networks.add(network_id="n")
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
+        await running_task
+        assert harness.runtime.signals == [signal.SIGTERM]
 
     play(scenario)
 
@@ -72,12 +74,12 @@ def test_only_incoming_connections_count_as_clients() -> None:
         server = socket.create_server(("127.0.0.1", 0))
         with server, socket.create_connection(server.getsockname()) as client:
             assert has_clients(os.getpid())
-            departure = Departure()
-            departure.mark_drained(at_once=False)
-            waiting = asyncio.create_task(departure.wait(os.getpid()))
+            drain = ConnectionDrain()
+            drain.mark_drained(at_once=False)
+            waiting = asyncio.create_task(drain.wait(os.getpid()))
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(asyncio.shield(waiting), 0.2)
-            departure.mark_drained(at_once=True)
+            drain.mark_drained(at_once=True)
             await waiting
             accepted, _ = server.accept()
             client.shutdown(socket.SHUT_RDWR)

@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from orch_agent.assignments import Holdings
+from orch_agent.assignments import AssignedObjects
 from orch_agent.doctor import plan
-from orch_agent.doctor.local_checks import complaints_about_sizes, complaints_of_network_process, resolver_complaints
-from orch_agent.network.desired_state import Here
+from orch_agent.doctor.local_checks import check_mtus, check_network_process, resolver_findings
+from orch_agent.network.desired_state import LocalNode
 from orch_proto.node_pb2 import ExaminedNode
 from orch_proto.objects_pb2 import Network
 
@@ -39,10 +39,10 @@ def test_addresses_are_unique_and_in_the_subnet() -> None:
 
 def test_unresponsive_name_servers() -> None:
     """One unresponsive server out of two produces a note. It is a problem only if none responds."""
-    assert resolver_complaints({"192.0.2.1": True}) == []
-    (one,) = resolver_complaints({"192.0.2.1": True, "192.0.2.2": False})
-    (every,) = resolver_complaints({"192.0.2.1": False, "192.0.2.2": False})
-    (none,) = resolver_complaints({})
+    assert resolver_findings({"192.0.2.1": True}) == []
+    (one,) = resolver_findings({"192.0.2.1": True, "192.0.2.2": False})
+    (every,) = resolver_findings({"192.0.2.1": False, "192.0.2.2": False})
+    (none,) = resolver_findings({})
     assert (one.note, every.note, none.note) == (True, False, True)
     assert "192.0.2.2 in /etc/resolv.conf does not respond" in one.why
     assert "192.0.2.1 and 192.0.2.2" in every.why
@@ -55,7 +55,7 @@ def test_blocked_encrypted_traffic_is_reported() -> None:
         ExaminedNode(hostname="c", data_path_address="192.0.2.3", answers=False),
     ]
     status = {"firewalls": ["chain x drops: tell it"], "warnings": [], "silent_nodes": ["192.0.2.2", "192.0.2.3"]}
-    note, complaint = complaints_of_network_process(status, nodes, 5789)
+    note, complaint = check_network_process(status, nodes, 5789)
     assert (note.subject, note.what, note.why, note.note) == ("firewall", "chain x drops", "tell it", True)
     assert complaint.what == "its tasks cannot reach tasks on b over encrypted networks"
     assert (complaint.advice, complaint.note) == ("open 5790/udp between all nodes", False)
@@ -63,22 +63,22 @@ def test_blocked_encrypted_traffic_is_reported() -> None:
 
 def test_fixed_mtu_must_fit_the_path() -> None:
     """A network whose fixed MTU exceeds the path MTU is reported with the size that would fit."""
-    held = Holdings()
+    assigned = AssignedObjects()
     for name, mtu, driver in (("free", 0, ""), ("fits", 1350, ""), ("large", 1351, ""), ("local", 1500, "bridge")):
         network = Network(id=name, vni=7)
         network.spec.annotations.name, network.spec.mtu, network.spec.driver = name, mtu, driver
-        held.networks[name] = network
-    (complaint,) = complaints_about_sizes(held, Here("a", "192.0.2.1"), 1400, 1500)
+        assigned.networks[name] = network
+    (complaint,) = check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1400, 1500)
     assert "network large" in complaint.what
     assert "mtu=1350" in complaint.advice
-    assert complaints_about_sizes(held, Here("a", "192.0.2.1"), 1400, 1400) == []
+    assert check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1400, 1400) == []
 
 
 def test_ipv6_needs_its_minimum_mtu() -> None:
     """An IPv6 network cannot adapt to a path below the IPv6 minimum MTU."""
-    held = Holdings()
-    held.networks["six"] = Network(id="six", vni=7)
-    held.networks["six"].spec.enable_ipv6 = True
-    assert complaints_about_sizes(held, Here("a", "192.0.2.1"), 1330, 1500) == []
-    (complaint,) = complaints_about_sizes(held, Here("a", "192.0.2.1"), 1329, 1500)
+    assigned = AssignedObjects()
+    assigned.networks["six"] = Network(id="six", vni=7)
+    assigned.networks["six"].spec.enable_ipv6 = True
+    assert check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1330, 1500) == []
+    (complaint,) = check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1329, 1500)
     assert "MTU to 1330 bytes" in complaint.advice

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.setup.templates import Contents
+from orch_agent.task.setup.templates import FileRenderer
 from orch_model.templates import files
 from orch_model.templates.placeholders import NodeFacts, facts_of
 from orch_proto import objects_pb2 as objects
@@ -14,10 +14,10 @@ NODE = NodeFacts(id="n1", hostname="box")
 
 
 def _config(identifier: str, data: bytes, *, templated: bool = True) -> objects.Config:
-    made = objects.Config(id=identifier)
-    made.spec.annotations.name = identifier
-    made.spec.data, made.spec.templated = data, templated
-    return made
+    created = objects.Config(id=identifier)
+    created.spec.annotations.name = identifier
+    created.spec.data, created.spec.templated = data, templated
+    return created
 
 
 def _filled(template: bytes) -> bytes:
@@ -28,7 +28,7 @@ def _filled(template: bytes) -> bytes:
     task.spec.container.secrets.add(secret_id="s1", secret_name="shop_password").file.path = "password"
     config = _config("c1", template)
     task.spec.container.configs.add(config_id="c1", config_name="c1")
-    return Contents(task, NODE, {"s1": secret}, {"c1": config}).of(config)
+    return FileRenderer(task, NODE, {"s1": secret}, {"c1": config}).render(config)
 
 
 def test_placeholders() -> None:
@@ -45,8 +45,8 @@ def test_placeholders() -> None:
 
 def test_plain_content_is_unchanged() -> None:
     """Without a template driver, content is used verbatim, including binary data."""
-    contents = Contents(objects.Task(), NODE, {}, {})
-    assert contents.of(_config("c", b"{{.Service.Name}} \xff", templated=False)) == b"{{.Service.Name}} \xff"
+    contents = FileRenderer(objects.Task(), NODE, {}, {})
+    assert contents.render(_config("c", b"{{.Service.Name}} \xff", templated=False)) == b"{{.Service.Name}} \xff"
 
 
 def test_template_cannot_read_unused_objects() -> None:

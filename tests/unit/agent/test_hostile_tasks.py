@@ -13,7 +13,7 @@ import pytest
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
 from orch_agent.observability import logs
-from orch_agent.task.setup.templates import Contents
+from orch_agent.task.setup.templates import FileRenderer
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node
 from orch_model.templates.placeholders import NodeFacts
@@ -68,7 +68,7 @@ def test_a_file_template_cannot_fill_the_memory() -> None:
     task = Task()
     task.spec.container.configs.add(config_id="c", config_name="c")
     with pytest.raises(TaskFailure, match="inserts more than"):
-        Contents(task, NodeFacts("n", "n"), {}, {"c": config}).of(config)
+        FileRenderer(task, NodeFacts("n", "n"), {}, {"c": config}).render(config)
 
 
 def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +78,7 @@ def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pyte
     (tmp_path / "log").write_text(line("x" * 100, 1) * 400 + line("end", 2))
 
     async def chunk_sizes() -> list[int]:
-        chunks = logs.stream_records(tmp_path / "log", options(), is_over=None)
+        chunks = logs.stream_records(tmp_path / "log", options(), is_finished=None)
         return [sum(len(record.line) for record in chunk) async for chunk in chunks]
 
     sizes = asyncio.run(chunk_sizes())

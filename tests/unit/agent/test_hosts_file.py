@@ -12,11 +12,11 @@ HOST = "127.0.0.1 localhost\n10.1.2.3 machine printer # of the house\n"
 
 
 def task(network: str = "", own_name: str = "") -> objects.Task:
-    made = objects.Task(id="0123456789abcdef")
-    made.spec.container.namespaces.network = network
-    made.spec.container.hostname = own_name
-    made.spec.container.hosts.add(hostname="extra", address="host-gateway")
-    return made
+    created = objects.Task(id="0123456789abcdef")
+    created.spec.container.namespaces.network = network
+    created.spec.container.hostname = own_name
+    created.spec.container.hosts.add(hostname="extra", address="host-gateway")
+    return created
 
 
 def test_host_networking_uses_the_hosts_names() -> None:

@@ -23,7 +23,7 @@ NOW_S = 2_000_000_000.0
 MARKS = WaterMarks(85, 80)
 
 
-def an_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> str:
+def make_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> str:
     """Creates a single-layer image that was last used the given number of seconds ago."""
     stage = store.layers.stage()
     (stage / "tree").mkdir()
@@ -38,25 +38,25 @@ def an_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> 
     return image_id
 
 
-class Scene:
+class GcHarness:
     """A store of 100-byte images on a 1,000-byte disk, and a manager that needs some of them."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.store = ImageStore(folder / "images", durable=False)
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.store = ImageStore(directory / "images", durable=False)
         self.in_use: set[str] = set()
         self.wanted: set[str] = set()
         self.asked: list[WantedImagesRequest] = []
         self.manager: object | None = object()
         self.other_bytes = 0
-        scene = self
+        harness = self
 
         class Stub:
             def __init__(self, _channel: object) -> None:
                 return
 
             async def WantedImages(self, request: WantedImagesRequest, **_: Any) -> WantedImagesResponse:  # noqa: N802
-                scene.asked.append(request)
-                return WantedImagesResponse(ids=[one.id for one in request.images if one.id in scene.wanted])
+                harness.asked.append(request)
+                return WantedImagesResponse(ids=[one.id for one in request.images if one.id in harness.wanted])
 
         monkeypatch.setattr(gc.dispatcher_pb2_grpc, "RelayStub", Stub)
         self.collection = ImageCollection(
@@ -70,7 +70,7 @@ class Scene:
         return DiskUse(self.other_bytes + layers, 1000)
 
     def add(self, name: str, letter: str, used_s: float) -> str:
-        return an_image(self.store, name, letter.encode() * 100, used_s=used_s)
+        return make_image(self.store, name, letter.encode() * 100, used_s=used_s)
 
     def there(self) -> set[str]:
         return {image.id for image in self.store.list()}
@@ -83,91 +83,95 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scene:
+def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> GcHarness:
     """An empty store."""
-    return Scene(tmp_path, monkeypatch)
+    return GcHarness(tmp_path, monkeypatch)
 
 
-def test_nothing_is_removed_below_the_high_mark(scene: Scene) -> None:
+def test_nothing_is_removed_below_the_high_mark(harness: GcHarness) -> None:
     """Usage of exactly 85% does not exceed the high-water mark."""
-    scene.add("old:1", "a", 1e6)
-    scene.other_bytes = 750
-    assert scene.check() is None
-    assert len(scene.there()) == 1
-    assert scene.asked == []
+    harness.add("old:1", "a", 1e6)
+    harness.other_bytes = 750
+    assert harness.check() is None
+    assert len(harness.there()) == 1
+    assert harness.asked == []
 
 
-def test_removal_order(scene: Scene) -> None:
+def test_removal_order(harness: GcHarness) -> None:
     """Untagged images go first, then the build cache, then the least recently used images, down to the low mark."""
-    unnamed = scene.add("", "a", 5_000)
-    oldest = scene.add("oldest:1", "b", 9_000)
-    newer = scene.add("newer:1", "c", 4_000)
-    scene.store.steps.put("0" * 64, CachedStep(scene.store.resolve("newer:1").chain_ids[0], "", ""), 1)
-    scene.other_bytes = 600
-    collected = scene.check()
+    unnamed = harness.add("", "a", 5_000)
+    oldest = harness.add("oldest:1", "b", 9_000)
+    newer = harness.add("newer:1", "c", 4_000)
+    harness.store.steps.put("0" * 64, CachedStep(harness.store.resolve("newer:1").chain_ids[0], "", ""), 1)
+    harness.other_bytes = 600
+    collected = harness.check()
     assert collected is not None
     assert (collected.deleted, collected.freed_bytes) == ((unnamed,), 100), "from 900 to 800, the low mark"
-    assert len(list(scene.store.steps.records())) == 1
-    scene.other_bytes = 700
-    collected = scene.check()
+    assert len(list(harness.store.steps.records())) == 1
+    harness.other_bytes = 700
+    collected = harness.check()
     assert collected is not None
     assert (collected.deleted, collected.untagged) == ((oldest,), ("oldest:1",))
-    assert list(scene.store.steps.records()) == [], "the cache goes before what has a name"
-    assert scene.there() == {newer}
-    assert scene.collection.freed_bytes == 200
+    assert list(harness.store.steps.records()) == [], "the cache goes before what has a name"
+    assert harness.there() == {newer}
+    assert harness.collection.freed_bytes == 200
 
 
-def test_used_needed_and_recent_images_are_kept(scene: Scene) -> None:
+def test_used_needed_and_recent_images_are_kept(harness: GcHarness) -> None:
     """Images that are running, recent or needed by a service or its rollback are kept, however full the disk is."""
-    runs, wanted, young = scene.add("runs:1", "a", 1e6), scene.add("", "b", 1e6), scene.add("young:1", "c", YOUNG_S / 2)
-    gone = scene.add("gone:1", "d", 1e6)
-    scene.in_use, scene.wanted, scene.other_bytes = {runs}, {wanted}, 2000
-    collected = scene.check()
+    runs, desired, young = (
+        harness.add("runs:1", "a", 1e6),
+        harness.add("", "b", 1e6),
+        harness.add("young:1", "c", YOUNG_S / 2),
+    )
+    gone = harness.add("gone:1", "d", 1e6)
+    harness.in_use, harness.wanted, harness.other_bytes = {runs}, {desired}, 2000
+    collected = harness.check()
     assert collected is not None
     assert collected.deleted == (gone,)
-    assert scene.there() == {runs, wanted, young}
-    assert {one.id for request in scene.asked for one in request.images} == {wanted, gone}
+    assert harness.there() == {runs, desired, young}
+    assert {one.id for request in harness.asked for one in request.images} == {desired, gone}
 
 
-def test_nothing_is_removed_without_a_manager(scene: Scene) -> None:
+def test_nothing_is_removed_without_a_manager(harness: GcHarness) -> None:
     """Only a manager knows which images a rollback would need."""
-    scene.add("old:1", "a", 1e6)
-    scene.other_bytes, scene.manager = 2000, None
+    harness.add("old:1", "a", 1e6)
+    harness.other_bytes, harness.manager = 2000, None
     with pytest.raises(CollectionRefused, match="no manager can say"):
-        scene.check()
-    assert len(scene.there()) == 1
+        harness.check()
+    assert len(harness.there()) == 1
 
 
-def test_task_started_during_collection_keeps_its_image(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_started_during_collection_keeps_its_image(harness: GcHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """An image that comes into use after the manager's response is skipped."""
-    image = scene.add("old:1", "a", 1e6)
-    scene.other_bytes = 2000
-    real = scene.collection._wanted
+    image = harness.add("old:1", "a", 1e6)
+    harness.other_bytes = 2000
+    real = harness.collection._wanted
 
-    async def and_then_it_is_used(candidates: Any) -> set[str]:
-        answer = await real(candidates)
-        scene.store.mark_used(image)
-        blob = scene.store.root / "blobs" / "sha256" / digests.hex_of(image)
+    async def use_after_query(candidates: Any) -> set[str]:
+        response = await real(candidates)
+        harness.store.mark_used(image)
+        blob = harness.store.root / "blobs" / "sha256" / digests.hex_of(image)
         os.utime(blob, (NOW_S, NOW_S))
-        return answer
+        return response
 
-    monkeypatch.setattr(scene.collection, "_wanted", and_then_it_is_used)
-    collected = scene.check()
+    monkeypatch.setattr(harness.collection, "_wanted", use_after_query)
+    collected = harness.check()
     assert collected is not None
     assert collected.deleted == ()
-    assert scene.there() == {image}
+    assert harness.there() == {image}
 
 
-def test_manual_prune(scene: Scene) -> None:
+def test_manual_prune(harness: GcHarness) -> None:
     """Pruning removes untagged images, and with --all also tagged ones and the build cache, but never needed ones."""
-    unnamed, named, wanted = scene.add("", "a", 1), scene.add("named:1", "b", 1), scene.add("wanted:1", "c", 1)
-    scene.wanted = {wanted}
-    scene.store.steps.put("0" * 64, CachedStep(scene.store.resolve("named:1").chain_ids[0], "", ""), 1)
-    assert scene.prune(named=False).deleted == (unnamed,)
-    assert len(list(scene.store.steps.records())) == 1
-    pruned = scene.prune(named=True)
+    unnamed, named, desired = harness.add("", "a", 1), harness.add("named:1", "b", 1), harness.add("wanted:1", "c", 1)
+    harness.wanted = {desired}
+    harness.store.steps.put("0" * 64, CachedStep(harness.store.resolve("named:1").chain_ids[0], "", ""), 1)
+    assert harness.prune(named=False).deleted == (unnamed,)
+    assert len(list(harness.store.steps.records())) == 1
+    pruned = harness.prune(named=True)
     assert (pruned.deleted, pruned.freed_bytes) == ((named,), 100)
-    assert scene.there() == {wanted}
+    assert harness.there() == {desired}
 
 
 def test_water_marks_are_parsed() -> None:

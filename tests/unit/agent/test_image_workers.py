@@ -10,26 +10,26 @@ from orch_agent.image_jobs.pool import ImageWorkers, events_of
 async def _until_it_has_children(process: asyncio.subprocess.Process, *, wanted: bool) -> None:
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     async with asyncio.timeout(20):
-        while bool(children.read_text()) is not wanted:  # noqa: ASYNC110, ASYNC240 -- the kernel tells nobody
+        while bool(children.read_text()) is not wanted:  # noqa: ASYNC110, ASYNC240 -- there is no event to wait for
             await asyncio.sleep(0.01)
 
 
 def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
     """Jobs are forked from one process, which is restarted if it dies and exits when the pool is closed."""
-    wish: dict[str, object] = {"work": "juggle", "root": str(tmp_path)}
+    request: dict[str, object] = {"work": "juggle", "root": str(tmp_path)}
 
     async def works() -> None:
         workers = ImageWorkers()
         for _ in range(2):
             async with workers.worker() as worker:
-                [event] = [event async for event in events_of(worker, wish)]
+                [event] = [event async for event in events_of(worker, request)]
                 assert "does not know the work 'juggle'" in str(event["error"])
         first = workers._process
         assert first is not None
         first.kill()
         await first.wait()
         async with workers.worker() as worker:
-            assert len([event async for event in events_of(worker, wish)]) == 1
+            assert len([event async for event in events_of(worker, request)]) == 1
         second = workers._process
         assert second is not None
         assert second is not first
@@ -42,7 +42,7 @@ def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
 def test_abandoned_job_is_killed() -> None:
     """If the caller is cancelled, the job is killed before the caller continues."""
 
-    async def gives_up() -> None:
+    async def abandon_job() -> None:
         workers = ImageWorkers()
         async with workers.worker() as worker:
             process = workers._process
@@ -53,4 +53,4 @@ def test_abandoned_job_is_killed() -> None:
         await _until_it_has_children(process, wanted=False)
         await workers.close()
 
-    asyncio.run(gives_up())
+    asyncio.run(abandon_job())

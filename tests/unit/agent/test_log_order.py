@@ -6,13 +6,13 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 
-from orch_agent.observability.log_order import in_order
+from orch_agent.observability.log_order import merge_by_time
 from orch_proto.node_pb2 import LogLine
 
 
-async def _chunks(times: list[int], chance: random.Random) -> AsyncIterator[list[LogLine]]:
+async def _chunks(times: list[int], random_source: random.Random) -> AsyncIterator[list[LogLine]]:
     while times:
-        size = chance.randint(0, 5)  # a chunk may be empty
+        size = random_source.randint(0, 5)  # a chunk may be empty
         yield [LogLine(timestamp_unix_ns=at_ns) for at_ns in times[:size]]
         times = times[size:]
 
@@ -21,9 +21,11 @@ def test_lines_of_all_tasks_are_sorted_and_none_is_lost() -> None:
     """All lines are merged in order, regardless of chunk boundaries and tasks without output."""
 
     async def merged(seed: int) -> tuple[list[int], list[int]]:
-        chance = random.Random(seed)
-        outputs = [sorted(chance.randrange(1000) for _ in range(chance.choice((0, 3, 400)))) for _ in range(5)]
-        joined = in_order([_chunks(output, chance) for output in outputs])
+        random_source = random.Random(seed)
+        outputs = [
+            sorted(random_source.randrange(1000) for _ in range(random_source.choice((0, 3, 400)))) for _ in range(5)
+        ]
+        joined = merge_by_time([_chunks(output, random_source) for output in outputs])
         found = [line.timestamp_unix_ns async for lines in joined for line in lines]
         return found, sorted(at_ns for output in outputs for at_ns in output)
 

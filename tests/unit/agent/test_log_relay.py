@@ -20,7 +20,9 @@ LINES = 20_000
 TASK = SimpleNamespace(service_name="web", slot=1)
 
 
-def serve_logs(folder: Path, hear: Callable[[Any], Awaitable[None]], over: asyncio.Event, *, follow: bool) -> None:
+def serve_logs(
+    directory: Path, receive: Callable[[Any], Awaitable[None]], over: asyncio.Event, *, follow: bool
+) -> None:
     """Serves a task's log to a fake manager that reads it with the given function."""
 
     class Manager(RelayServicer):
@@ -28,47 +30,47 @@ def serve_logs(folder: Path, hear: Callable[[Any], Awaitable[None]], over: async
             await context.read()
             call = LogsCall(task_ids=["t"], options=LogsOptions(tail_lines=-1, follow=follow))
             await context.write(RelayDown(call=RelayCall(logs=call)))
-            await hear(context)
+            await receive(context)
 
     async def talk() -> None:
         nothing = cast("Any", None)
         relay = RelayServer(
             node=cast("Any", SimpleNamespace(id="n", hostname="one")),
-            preparation=cast("Any", SimpleNamespace(log_path=lambda _task_id: folder / "log")),
-            controllers={"t": cast("Any", SimpleNamespace(output_over=over, task=TASK))},
-            images=nothing, scratch=folder, runtime_socket=folder, workers=nothing, builds=nothing, peers=nothing,
+            preparer=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
+            controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
+            images=nothing, scratch=directory, runtime_socket=directory, workers=nothing, builds=nothing, peers=nothing,
             collection=nothing,
         )  # fmt: skip
         server = grpc.aio.server()
         add_RelayServicer_to_server(Manager(), server)
-        server.add_insecure_port(f"unix:{folder}/manager")
+        server.add_insecure_port(f"unix:{directory}/manager")
         await server.start()
-        async with grpc.aio.insecure_channel(f"unix:{folder}/manager") as channel, asyncio.timeout(20):
+        async with grpc.aio.insecure_channel(f"unix:{directory}/manager") as channel, asyncio.timeout(20):
             await relay.serve("r", channel)
         await server.stop(None)
 
     asyncio.run(talk())
 
 
-def write_log(folder: Path, count: int) -> None:
+def write_log(directory: Path, count: int) -> None:
     records = ({"log": f"{number}\n", "stream": "stdout", "time": "2026-01-01T00:00:00Z"} for number in range(count))
-    (folder / "log").write_text("".join(json.dumps(record) + "\n" for record in records))
+    (directory / "log").write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
 def test_slow_manager_gets_every_line_and_the_result(tmp_path: Path) -> None:
     """The agent keeps the call open while lines are still in flight."""
     write_log(tmp_path, LINES)
-    heard: list[RelayOutput] = []
+    received: list[RelayOutput] = []
 
     async def slowly(context: Any) -> None:
         while (message := await context.read()) is not grpc.aio.EOF:
-            heard.append(message.output)
+            received.append(message.output)
             await asyncio.sleep(0.005)
 
     serve_logs(tmp_path, slowly, asyncio.Event(), follow=False)
-    lines = [int(line.line) for output in heard for line in output.log_lines.lines]
+    lines = [int(line.line) for output in received for line in output.log_lines.lines]
     assert lines == list(range(LINES))
-    assert heard[-1].WhichOneof("output") == "result"
+    assert received[-1].WhichOneof("output") == "result"
 
 
 def test_following_an_idle_task_ends_on_disconnect(tmp_path: Path) -> None:

@@ -19,9 +19,9 @@ def options(**fields: object) -> calls.LogsOptions:
     return calls.LogsOptions(**{"tail_lines": -1, **fields})  # type: ignore[arg-type]
 
 
-def wanted_records(path: Path, wish: calls.LogsOptions) -> list[LogEntry]:
+def wanted_records(path: Path, request: calls.LogsOptions) -> list[LogEntry]:
     reader = LogReader(path)
-    found = list(logs.wanted_records(reader, wish))
+    found = list(logs.matching_records(reader, request))
     reader.close()
     return found
 
@@ -59,7 +59,7 @@ def test_a_missing_log_is_empty(tmp_path: Path) -> None:
     assert wanted_records(tmp_path / "log", options()) == []
 
 
-def lines_of(reader: LogReader) -> list[bytes]:
+def read_lines(reader: LogReader) -> list[bytes]:
     found: list[bytes] = []
     while (records := reader.read()) is not None:
         found += [record.line for record in records]
@@ -71,18 +71,18 @@ def test_reader_loses_nothing_across_a_rotation(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_text(line("old\n", 0))
     reader = LogReader(path)
-    assert lines_of(reader) == [b"old\n"]
+    assert read_lines(reader) == [b"old\n"]
     with path.open("a") as handle:
         handle.write(line("a\n", 1))
     path.rename(path.with_name("log.1"))
     path.write_text(line("b\n", 2))
-    assert lines_of(reader) == [b"a\n", b"b\n"]
+    assert read_lines(reader) == [b"a\n", b"b\n"]
     with path.open("a") as handle:
         handle.write(line("c\n", 3)[:-5])
-    assert lines_of(reader) == []
+    assert read_lines(reader) == []
     with path.open("a") as handle:
         handle.write(line("c\n", 3)[-5:])
-    assert lines_of(reader) == [b"c\n"]
+    assert read_lines(reader) == [b"c\n"]
     reader.close()
 
 
@@ -91,18 +91,18 @@ def test_slow_reader_resumes_where_it_left_off(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_text(line("1\n", 1))
     reader = LogReader(path)
-    assert lines_of(reader) == [b"1\n"]
+    assert read_lines(reader) == [b"1\n"]
     for number in (2, 3, 4):
         for older in (2, 1):
             if path.with_name(f"log.{older}").exists():
                 path.with_name(f"log.{older}").rename(path.with_name(f"log.{older + 1}"))
         path.rename(path.with_name("log.1"))
         path.write_text(line(f"{number}\n", number))
-    assert lines_of(reader) == [b"2\n", b"3\n", b"4\n"]
+    assert read_lines(reader) == [b"2\n", b"3\n", b"4\n"]
     path.write_text("")
-    assert lines_of(reader) == []
+    assert read_lines(reader) == []
     path.write_text(line("5\n", 5))
-    assert lines_of(reader) == [b"5\n"]
+    assert read_lines(reader) == [b"5\n"]
     reader.close()
 
 

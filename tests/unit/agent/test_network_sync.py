@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from orch_agent.assignments import Delta, Holdings
-from orch_agent.network.desired_state import Here, network_wanted, published_ports, services_on_networks
+from orch_agent.assignments import AssignedObjects, AssignmentDelta
+from orch_agent.network.desired_state import LocalNode, desired_network, published_ports, services_on_networks
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
 from orch_network import protocol
@@ -17,7 +17,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
-HERE = Here("a", "192.0.2.1")
+LOCAL_NODE = LocalNode("a", "192.0.2.1")
 SPANNING = {"n1"}
 
 
@@ -65,13 +65,13 @@ def service(mode: types.PublishMode.ValueType = types.PUBLISH_MODE_INGRESS) -> d
 
 def test_a_network_without_a_pool_needs_no_router() -> None:
     """The host and none networks are not sent to the network process."""
-    assert network_wanted(objects.Network(id="n"), HERE) is None
+    assert desired_network(objects.Network(id="n"), LOCAL_NODE) is None
     network = objects.Network(
         id="n1", ipam=types.Ipam(pools=[types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1/24")])
     )
-    wanted = network_wanted(network, HERE)
-    assert wanted is not None
-    assert (wanted.subnet, wanted.gateway) == ("10.0.1.0/24", "10.0.1.1")
+    desired = desired_network(network, LOCAL_NODE)
+    assert desired is not None
+    assert (desired.subnet, desired.gateway) == ("10.0.1.0/24", "10.0.1.1")
 
 
 def test_overlay_network_uses_the_data_path() -> None:
@@ -79,24 +79,24 @@ def test_overlay_network_uses_the_data_path() -> None:
     network = objects.Network(
         id="n1", vni=5000, ipam=types.Ipam(pools=[types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1")])
     )
-    wanted = network_wanted(network, Here("a", "192.0.2.1", 8950))
-    assert wanted is not None
-    assert (wanted.vni, wanted.underlay, wanted.mtu) == (5000, "192.0.2.1", 8950)
+    desired = desired_network(network, LocalNode("a", "192.0.2.1", 8950))
+    assert desired is not None
+    assert (desired.vni, desired.underlay, desired.mtu) == (5000, "192.0.2.1", 8950)
     network.spec.driver = "bridge"
-    wanted = network_wanted(network, Here("a", "192.0.2.1", 8950))
-    assert wanted is not None
-    assert (wanted.vni, wanted.underlay, wanted.mtu) == (0, "", 1450)
+    desired = desired_network(network, LocalNode("a", "192.0.2.1", 8950))
+    assert desired is not None
+    assert (desired.vni, desired.underlay, desired.mtu) == (0, "", 1450)
 
 
 def test_ipv6_keeps_its_minimum_mtu() -> None:
     """The MTU never drops below the IPv6 minimum, because the kernel would disable IPv6."""
     ipv6 = types.IpamPool(subnet="fd00::/64", gateway="fd00::1")
     for pools, mtu in (([ipv6], 1280), ([types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1")], 1250)):
-        wanted = network_wanted(
-            objects.Network(id="n1", vni=5000, ipam=types.Ipam(pools=pools)), Here("a", "192.0.2.1", 1250)
+        desired = desired_network(
+            objects.Network(id="n1", vni=5000, ipam=types.Ipam(pools=pools)), LocalNode("a", "192.0.2.1", 1250)
         )
-        assert wanted is not None
-        assert wanted.mtu == mtu
+        assert desired is not None
+        assert desired.mtu == mtu
 
 
 def test_encrypted_network_fits_the_path_and_never_sends_plain_text() -> None:
@@ -105,41 +105,41 @@ def test_encrypted_network_fits_the_path_and_never_sends_plain_text() -> None:
         id="n1", vni=5000, ipam=types.Ipam(pools=[types.IpamPool(subnet="10.0.1.0/24", gateway="10.0.1.1")])
     )
     network.spec.encrypted = True
-    for here, vni, mtu in (
-        (Here("a", "192.0.2.1", 1450, b"key"), 5000, 1390),
-        (Here("a", "2001:db8::1", 1430, b"key"), 5000, 1350),
-        (Here("a", "192.0.2.1", 1450), 0, 1450),
+    for local_node, vni, mtu in (
+        (LocalNode("a", "192.0.2.1", 1450, b"key"), 5000, 1390),
+        (LocalNode("a", "2001:db8::1", 1430, b"key"), 5000, 1350),
+        (LocalNode("a", "192.0.2.1", 1450), 0, 1450),
     ):
-        wanted = network_wanted(network, here)
-        assert wanted is not None
-        assert (wanted.vni, wanted.mtu, wanted.encrypted) == (vni, mtu, True)
+        desired = desired_network(network, local_node)
+        assert desired is not None
+        assert (desired.vni, desired.mtu, desired.encrypted) == (vni, mtu, True)
 
 
 def test_service_is_converted_per_network() -> None:
     """Names are deduplicated, addresses lose their prefix lengths, and dnsrr has no virtual IP."""
-    known = services_on_networks(service(), HERE, SPANNING)["n1"]
+    known = services_on_networks(service(), LOCAL_NODE, SPANNING)["n1"]
     assert known.aliases == ("web",)
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3", "10.0.1.4"]
     assert known.vip == "10.0.1.2"
     rotating = service()
     rotating.mode = types.ENDPOINT_MODE_DNSRR
-    assert services_on_networks(rotating, HERE, SPANNING)["n1"].vip == ""
+    assert services_on_networks(rotating, LOCAL_NODE, SPANNING)["n1"].vip == ""
 
 
 def test_task_is_resolvable_by_hostname() -> None:
     """A task's aliases are its container name and its hostname or short ID. Invalid DNS names are omitted."""
-    told = service()
-    first, second = told.networks[0].endpoints
+    sent = service()
+    first, second = sent.networks[0].endpoints
     second.task_id = "0123456789abcdefghijklmno"
     for given, expected in (("", "t1"), ("web-host", "web-host"), ("no host", None), ("{{.Node.Hostname}}", None)):
         first.given_hostname = given
-        names = [endpoint.aliases for endpoint in services_on_networks(told, HERE, SPANNING)["n1"].endpoints]
+        names = [endpoint.aliases for endpoint in services_on_networks(sent, LOCAL_NODE, SPANNING)["n1"].endpoints]
         assert names == [("h1", expected) if expected else ("h1",), ("0123456789ab",)]
 
 
 def test_every_remote_task_has_a_route() -> None:
     """Remote tasks are routable even when they are not load balanced, and all other nodes are peers."""
-    known = services_on_networks(service(), HERE, SPANNING)["n1"]
+    known = services_on_networks(service(), LOCAL_NODE, SPANNING)["n1"]
     assert [(each.address, each.node) for each in known.remotes] == [
         ("10.0.1.4", "192.0.2.2"),
         ("10.0.1.5", "192.0.2.2"),
@@ -147,10 +147,10 @@ def test_every_remote_task_has_a_route() -> None:
     assert known.peers == ("192.0.2.2", "192.0.2.3")
 
 
-@pytest.mark.parametrize(("here", "spanning"), [(HERE, set[str]()), (Here("a"), SPANNING)])
-def test_unreachable_nodes_are_omitted(here: Here, spanning: set[str]) -> None:
+@pytest.mark.parametrize(("local_node", "spanning"), [(LOCAL_NODE, set[str]()), (LocalNode("a"), SPANNING)])
+def test_unreachable_nodes_are_omitted(local_node: LocalNode, spanning: set[str]) -> None:
     """A node-local network, or a node without a data path, lists only local tasks."""
-    known = services_on_networks(service(), here, spanning)["n1"]
+    known = services_on_networks(service(), local_node, spanning)["n1"]
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3"]
     assert (known.remotes, known.peers) == ((), ())
 
@@ -158,27 +158,27 @@ def test_unreachable_nodes_are_omitted(here: Here, spanning: set[str]) -> None:
 def test_published_ports_prefer_local_tasks() -> None:
     """An ingress port falls back to remote tasks. A host-mode port uses only local ones."""
 
-    def endpoints(mode: types.PublishMode.ValueType, here: Here) -> dict[str, tuple[str, ...]]:
-        return {port.protocol: port.endpoints for port in published_ports(service(mode), here, SPANNING)}
+    def endpoints(mode: types.PublishMode.ValueType, local_node: LocalNode) -> dict[str, tuple[str, ...]]:
+        return {port.protocol: port.endpoints for port in published_ports(service(mode), local_node, SPANNING)}
 
-    elsewhere = Here("c", "192.0.2.3")
-    own, all_of_them = ("10.0.1.3",), ("10.0.1.3", "10.0.1.4")
-    assert endpoints(types.PUBLISH_MODE_INGRESS, HERE) == {"tcp": own, "sctp": own}
-    assert endpoints(types.PUBLISH_MODE_INGRESS, elsewhere) == {"tcp": all_of_them, "sctp": all_of_them}
-    assert endpoints(types.PUBLISH_MODE_HOST, HERE) == {"tcp": own, "sctp": own}
+    elsewhere = LocalNode("c", "192.0.2.3")
+    own, all_tasks = ("10.0.1.3",), ("10.0.1.3", "10.0.1.4")
+    assert endpoints(types.PUBLISH_MODE_INGRESS, LOCAL_NODE) == {"tcp": own, "sctp": own}
+    assert endpoints(types.PUBLISH_MODE_INGRESS, elsewhere) == {"tcp": all_tasks, "sctp": all_tasks}
+    assert endpoints(types.PUBLISH_MODE_HOST, LOCAL_NODE) == {"tcp": own, "sctp": own}
     assert endpoints(types.PUBLISH_MODE_HOST, elsewhere) == {}
 
 
 def test_unresponsive_node_is_a_last_resort() -> None:
     """Its tasks still resolve by name, but the routing mesh uses other tasks if there are any."""
-    here = Here("c", "192.0.2.3", silent=frozenset({"192.0.2.2"}))
-    known = services_on_networks(service(), here, SPANNING)["n1"]
+    local_node = LocalNode("c", "192.0.2.3", silent=frozenset({"192.0.2.2"}))
+    known = services_on_networks(service(), local_node, SPANNING)["n1"]
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3", "10.0.1.4"]
     assert known.avoided == ("10.0.1.4",)
-    assert {port.endpoints for port in published_ports(service(), here, SPANNING)} == {("10.0.1.3",)}
-    lonely = service()
-    del lonely.networks[0].endpoints[0]
-    assert {port.endpoints for port in published_ports(lonely, here, SPANNING)} == {("10.0.1.4",)}
+    assert {port.endpoints for port in published_ports(service(), local_node, SPANNING)} == {("10.0.1.3",)}
+    offline = service()
+    del offline.networks[0].endpoints[0]
+    assert {port.endpoints for port in published_ports(offline, local_node, SPANNING)} == {("10.0.1.4",)}
 
 
 def test_proxy_handles_only_tcp_ingress_ports() -> None:
@@ -187,19 +187,19 @@ def test_proxy_handles_only_tcp_ingress_ports() -> None:
     def versions(mode: types.PublishMode.ValueType) -> dict[str, int]:
         asking = service(mode)
         asking.proxy_protocol = 2
-        return {port.protocol: port.proxy_protocol for port in published_ports(asking, HERE, SPANNING)}
+        return {port.protocol: port.proxy_protocol for port in published_ports(asking, LOCAL_NODE, SPANNING)}
 
     assert versions(types.PUBLISH_MODE_INGRESS) == {"tcp": 2, "sctp": 0}
     assert versions(types.PUBLISH_MODE_HOST) == {"tcp": 0, "sctp": 0}
 
 
-class NotedLink:
+class RecordingLink:
     """A fake link to the network process that records requests."""
 
     connected = True
 
     def __init__(self, status: dict[str, Any] | None = None) -> None:
-        self.told: list[tuple[str, dict[str, Any]]] = []
+        self.sent: list[tuple[str, dict[str, Any]]] = []
         #: The response to a status request.
         self.status = status or {}
         #: Called with each operation before it is recorded.
@@ -209,43 +209,45 @@ class NotedLink:
         """Records a request."""
         self.on_call(operation)
         await asyncio.sleep(0)
-        self.told.append((operation, fields))
+        self.sent.append((operation, fields))
         return self.status if operation == protocol.OP_STATUS else {}
 
     call_now = call
 
     def last(self, operation: str) -> dict[str, Any]:
         """Returns the fields of the latest request for an operation."""
-        return next(fields for told, fields in reversed(self.told) if told == operation)
+        return next(fields for sent, fields in reversed(self.sent) if sent == operation)
 
 
 def test_update_removes_a_service_from_a_network() -> None:
     """The service is removed from that network only."""
 
     async def play() -> list[tuple[str, dict[str, Any]]]:
-        link = NotedLink()
-        sync = NetworkSync(cast("PacketLink", link), HERE, list)
-        held = Holdings(networks={key: objects.Network(id=key) for key in ("n1", "n2")}, services={"s1": service()})
-        held.services["s1"].networks.add(network_id="n2")
+        link = RecordingLink()
+        sync = NetworkSync(cast("PacketLink", link), LOCAL_NODE, list)
+        assigned = AssignedObjects(
+            networks={key: objects.Network(id=key) for key in ("n1", "n2")}, services={"s1": service()}
+        )
+        assigned.services["s1"].networks.add(network_id="n2")
         async with asyncio.timeout(20):
             sender = asyncio.create_task(sync.run())
             for confirm in ("before", "after"):
-                link.told.clear()
-                sync.apply(held, Delta(services={"s1"}), confirm=confirm)
+                link.sent.clear()
+                sync.apply(assigned, AssignmentDelta(services={"s1"}), confirm=confirm)
                 while await sync.applied() != confirm:
                     pass
-                held.services["s1"] = service()
+                assigned.services["s1"] = service()
             sender.cancel()
-        return link.told
+        return link.sent
 
-    told = asyncio.run(play())
-    removed = [fields for operation, fields in told if operation == protocol.OP_SERVICE_REMOVE]
+    sent = asyncio.run(play())
+    removed = [fields for operation, fields in sent if operation == protocol.OP_SERVICE_REMOVE]
     assert removed == [{"network_id": "n2", "service_id": "s1"}]
 
 
-async def _apply(sync: NetworkSync, held: Holdings, delta: Delta, confirm: str) -> None:
+async def _apply(sync: NetworkSync, assigned: AssignedObjects, delta: AssignmentDelta, confirm: str) -> None:
     """Applies a change and waits until it has been sent."""
-    requests = sync.apply(held, delta, confirm=confirm)
+    requests = sync.apply(assigned, delta, confirm=confirm)
     while await sync.applied() != confirm:
         pass
     await asyncio.gather(*requests)
@@ -260,15 +262,15 @@ def test_refused_network_does_not_close_other_ports() -> None:
     """Ports are set in one request, which omits those on a network that could not be created."""
 
     async def play() -> dict[str, Any]:
-        link = NotedLink({"networks": ["n1"]})
-        sync = NetworkSync(cast("PacketLink", link), HERE, list)
+        link = RecordingLink({"networks": ["n1"]})
+        sync = NetworkSync(cast("PacketLink", link), LOCAL_NODE, list)
         other = service()
         other.service_id, other.ingress_network_id, other.ports[0].published_port = "s2", "n2", 8090
-        held = Holdings(networks={"n1": _with_pool("n1", 1), "n2": _with_pool("n2", 2)})
-        held.services.update(s1=service(), s2=other)
+        assigned = AssignedObjects(networks={"n1": _with_pool("n1", 1), "n2": _with_pool("n2", 2)})
+        assigned.services.update(s1=service(), s2=other)
         async with asyncio.timeout(20):
             sender = asyncio.create_task(sync.run())
-            await _apply(sync, held, Delta(complete=True), "all")
+            await _apply(sync, assigned, AssignmentDelta(complete=True), "all")
             sender.cancel()
         return link.last(protocol.OP_PORTS_SET)
 
@@ -279,22 +281,22 @@ def test_forwarded_port_stays_open_until_its_last_address_is_removed() -> None:
     """In rootless mode, all host addresses share one internal port."""
 
     async def play() -> list[str]:
-        link = NotedLink()
-        sync = NetworkSync(cast("PacketLink", link), HERE, list, forwarded=True)
-        held = Holdings(networks={"n1": _with_pool("n1", 1)}, services={"s1": service()})
-        del held.services["s1"].ports[1]
-        held.services["s1"].ports[0].host_ip = "127.0.0.1"
-        held.services["s1"].ports.add().CopyFrom(held.services["s1"].ports[0])
-        held.services["s1"].ports[1].host_ip = "192.0.2.7"
+        link = RecordingLink()
+        sync = NetworkSync(cast("PacketLink", link), LOCAL_NODE, list, forwarded=True)
+        assigned = AssignedObjects(networks={"n1": _with_pool("n1", 1)}, services={"s1": service()})
+        del assigned.services["s1"].ports[1]
+        assigned.services["s1"].ports[0].host_ip = "127.0.0.1"
+        assigned.services["s1"].ports.add().CopyFrom(assigned.services["s1"].ports[0])
+        assigned.services["s1"].ports[1].host_ip = "192.0.2.7"
         async with asyncio.timeout(20):
             sender = asyncio.create_task(sync.run())
             for confirm in ("two", "one", "none"):
-                await _apply(sync, held, Delta(services={"s1"}), confirm)
-                link.told.append((confirm, {}))
-                if held.services["s1"].ports:
-                    held.services["s1"].ports.pop()
+                await _apply(sync, assigned, AssignmentDelta(services={"s1"}), confirm)
+                link.sent.append((confirm, {}))
+                if assigned.services["s1"].ports:
+                    assigned.services["s1"].ports.pop()
             sender.cancel()
-        return [operation for operation, _ in link.told if operation in ("two", "one", protocol.OP_PORT_REMOVE)]
+        return [operation for operation, _ in link.sent if operation in ("two", "one", protocol.OP_PORT_REMOVE)]
 
     assert asyncio.run(play()) == ["two", "one", protocol.OP_PORT_REMOVE]
 
@@ -303,20 +305,20 @@ def test_service_removed_during_a_sync_stays_removed() -> None:
     """The service may be sent once more, so a full sync without it follows."""
 
     async def play() -> list[dict[str, Any]]:
-        link = NotedLink()
-        sync = NetworkSync(cast("PacketLink", link), HERE, list)
-        held = Holdings(networks={"n1": _with_pool("n1", 1)}, services={"s1": service()})
+        link = RecordingLink()
+        sync = NetworkSync(cast("PacketLink", link), LOCAL_NODE, list)
+        assigned = AssignedObjects(networks={"n1": _with_pool("n1", 1)}, services={"s1": service()})
 
         def remove(operation: str) -> None:
-            if operation == protocol.OP_SERVICE_PATCH and held.services:
-                gone = held.services.pop("s1")
-                requests.extend(sync.apply(held, Delta(services_removed={"s1": gone}), confirm="gone"))
+            if operation == protocol.OP_SERVICE_PATCH and assigned.services:
+                gone = assigned.services.pop("s1")
+                requests.extend(sync.apply(assigned, AssignmentDelta(services_removed={"s1": gone}), confirm="gone"))
 
         requests: list[asyncio.Task[Any]] = []
         link.on_call = remove
         async with asyncio.timeout(20):
             sender = asyncio.create_task(sync.run())
-            requests += sync.apply(held, Delta(services={"s1"}), confirm="there")
+            requests += sync.apply(assigned, AssignmentDelta(services={"s1"}), confirm="there")
             while await sync.applied() != "gone":
                 pass
             sender.cancel()

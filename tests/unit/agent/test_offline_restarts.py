@@ -18,7 +18,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from unit.agent.scripted import play
-from unit.agent.test_worker import Node, ScriptedNode, assigned, cancel_lives, make_node, task_of
+from unit.agent.test_worker import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
 
 NOW_MS = 1_000_000_000
 RUNNING, READY = types.TASK_STATE_RUNNING, types.TASK_STATE_READY
@@ -32,16 +32,16 @@ def task(
     state: types.TaskState.ValueType = RUNNING,
     desired: types.TaskState.ValueType = RUNNING,
 ) -> objects.Task:
-    made = objects.Task(id=name, service_id="s", slot=slot, desired_state=desired)
-    made.status.state = state
-    made.meta.created_at_unix_ms = NOW_MS - 60_000
-    made.spec.restart.delay_ms = 0
-    return made
+    created = objects.Task(id=name, service_id="s", slot=slot, desired_state=desired)
+    created.status.state = state
+    created.meta.created_at_unix_ms = NOW_MS - 60_000
+    created.spec.restart.delay_ms = 0
+    return created
 
 
-def made_of(tasks: list[objects.Task], told: set[str] | None = None) -> list[objects.Task]:
+def made_of(tasks: list[objects.Task], acknowledged: set[str] | None = None) -> list[objects.Task]:
     ids = iter(f"new{number}" for number in range(100))
-    return offline_restarts.successors(tasks, told or set(), now_ms=NOW_MS, new_id=lambda: next(ids))
+    return offline_restarts.replacements(tasks, acknowledged or set(), now_ms=NOW_MS, new_id=lambda: next(ids))
 
 
 def test_replacement_inherits_slot_spec_and_address() -> None:
@@ -49,28 +49,28 @@ def test_replacement_inherits_slot_spec_and_address() -> None:
     old = task("old", state=FAILED)
     old.networks.add(network_id="n", addresses=["10.0.0.5/24"])
     old.spec.container.image = "web:1"
-    (made,) = made_of([old])
-    assert (made.id, made.replaces, made.slot, made.restart_count) == ("new0", "old", 1, 1)
-    assert (made.networks, made.spec) == (old.networks, old.spec)
-    assert (made.status.state, made.desired_state) == (types.TASK_STATE_ASSIGNED, RUNNING)
+    (created,) = made_of([old])
+    assert (created.id, created.replaces, created.slot, created.restart_count) == ("new0", "old", 1, 1)
+    assert (created.networks, created.spec) == (old.networks, old.spec)
+    assert (created.status.state, created.desired_state) == (types.TASK_STATE_ASSIGNED, RUNNING)
 
 
 def test_restart_delay_is_spent_in_ready() -> None:
     """A replacement is prepared immediately and starts after its delay."""
     old = task("old", state=FAILED)
     old.spec.restart.delay_ms = 5_000
-    (made,) = made_of([old])
-    assert (made.desired_state, made.not_before_unix_ms) == (READY, NOW_MS + 5_000)
-    for at_ms, turns in ((NOW_MS + 4_999, []), (NOW_MS + 5_000, ["new0"])):
-        assert offline_restarts.whose_turn_has_come([old, made], alone_since_ms=NOW_MS, now_ms=at_ms) == turns
+    (created,) = made_of([old])
+    assert (created.desired_state, created.not_before_unix_ms) == (READY, NOW_MS + 5_000)
+    for at_ms, due in ((NOW_MS + 4_999, []), (NOW_MS + 5_000, ["new0"])):
+        assert offline_restarts.due_to_start([old, created], offline_since_ms=NOW_MS, now_ms=at_ms) == due
 
 
 def test_remote_predecessor_gets_the_full_stop_timeout() -> None:
     """The node cannot know whether a task on another node has stopped, so it waits as long as a leader would."""
     waiting = task("new", state=READY, desired=READY)
     wait_ms = defaults.OLD_TASK_WAIT_MS
-    assert offline_restarts.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms - 1) == []
-    assert offline_restarts.whose_turn_has_come([waiting], alone_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms) == ["new"]
+    assert offline_restarts.due_to_start([waiting], offline_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms - 1) == []
+    assert offline_restarts.due_to_start([waiting], offline_since_ms=NOW_MS, now_ms=NOW_MS + wait_ms) == ["new"]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_running_and_stopped_tasks_are_not_replaced(kept: objects.Task) -> None:
 
 def test_acknowledged_exit_is_left_to_the_leader() -> None:
     """The leader may already have moved the slot to another node."""
-    assert made_of([task("old", state=FAILED)], told={"old"}) == []
+    assert made_of([task("old", state=FAILED)], acknowledged={"old"}) == []
 
 
 _SOUP = st.lists(st.tuples(st.integers(1, 3), st.sampled_from([192, 384, 512, 576, 640, 704, 768, 832])), max_size=8)
@@ -109,15 +109,15 @@ def test_slot_has_one_replacement_and_respects_max_attempts(
     ids = iter(f"new{number:04}" for number in range(1000))
     made_in: dict[int, int] = {}
     for number in range(rounds):
-        made = offline_restarts.successors(tasks, set(), now_ms=NOW_MS + number, new_id=lambda: next(ids))
-        assert len({each.slot for each in made}) == len(made)
-        for each in made:
+        created = offline_restarts.replacements(tasks, set(), now_ms=NOW_MS + number, new_id=lambda: next(ids))
+        assert len({each.slot for each in created}) == len(created)
+        for each in created:
             assert not any(other.slot == each.slot and other.status.state <= RUNNING for other in tasks)
             made_in[each.slot] = made_in.get(each.slot, 0) + 1
             tasks.append(each)
             own.add(each.id)
             each.status.state = FAILED
-        gone = offline_restarts.superfluous(tasks, own)
+        gone = offline_restarts.expired_history(tasks, own)
         tasks = [each for each in tasks if each.id not in gone]
     if most:
         assert all(count <= most for count in made_in.values())
@@ -128,19 +128,19 @@ def test_slot_has_one_replacement_and_respects_max_attempts(
 
 
 @pytest.fixture(autouse=True)
-def _soon_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_offline_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(defaults, "ALONE_AFTER_MS", 50)
-    monkeypatch.setattr(worker, "ALONE_LOOK_S", 0.01)
+    monkeypatch.setattr(worker, "OFFLINE_POLL_S", 0.01)
 
 
 def on_this_node(task_id: str = "t1") -> objects.Task:
-    made = task_of(task_id)
-    made.service_id = "s"
-    made.spec.restart.delay_ms = 0
-    return made
+    created = make_task(task_id)
+    created.service_id = "s"
+    created.spec.restart.delay_ms = 0
+    return created
 
 
-async def successor_of(node: Node, task_id: str) -> str:
+async def wait_for_replacement(node: Node, task_id: str) -> str:
     """Waits until a task has a running replacement."""
     async with asyncio.timeout(5):
         while True:
@@ -152,7 +152,7 @@ async def successor_of(node: Node, task_id: str) -> str:
 
 async def crash(node: Node, task_id: str) -> None:
     node.runtime.there.pop(task_id, None)
-    node.worker.controllers[task_id].container_ended(ContainerExit(1, oom_killed=False, finished_at_unix_ms=now_ms()))
+    node.worker.controllers[task_id].container_exited(ContainerExit(1, oom_killed=False, finished_at_unix_ms=now_ms()))
     await node.until(task_id, FAILED)
 
 
@@ -162,20 +162,22 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) ->
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
-            standing_in = group.create_task(node.worker.stand_in())
+            restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
             node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             node.reporter.acknowledged((await node.reporter.next_batch()).batch)
             node.worker.session_lost()
             await crash(node, "t1")
-            made = await successor_of(node, "t1")
+            created = await wait_for_replacement(node, "t1")
             batch = await node.reporter.next_batch()
-            assert [(one.task_id, one.replaces, one.restart_count) for one in batch.replacements] == [(made, "t1", 1)]
+            assert [(one.task_id, one.replaces, one.restart_count) for one in batch.replacements] == [
+                (created, "t1", 1)
+            ]
             assert batch.updates[0].task_id == "t1"
             assert batch.updates[0].status.state == FAILED
-            standing_in.cancel()
-            cancel_lives(node.worker)
+            restarting.cancel()
+            cancel_controllers(node.worker)
 
     play(scenario)
 
@@ -186,17 +188,17 @@ def test_nothing_is_replaced_while_connected_or_during_an_election(tmp_path: Pat
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
-            standing_in = group.create_task(node.worker.stand_in())
+            restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
             node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             await crash(node, "t1")
             await asyncio.sleep(0.15)
             assert list(node.worker.controllers) == ["t1"]
-            assert not node.worker.is_alone
+            assert not node.worker.is_offline
             node.worker.session_lost()
-            assert not node.worker.is_alone
-            standing_in.cancel()
+            assert not node.worker.is_offline
+            restarting.cancel()
 
     play(scenario)
 
@@ -207,15 +209,15 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
     async def first() -> str:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
-            standing_in = group.create_task(node.worker.stand_in())
+            restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
             node.worker.apply_assignments(assigned(on_this_node("t1")))
             await node.until("t1", RUNNING)
             node.worker.session_lost()
             await crash(node, "t1")
-            made = await successor_of(node, "t1")
-            standing_in.cancel()
-            cancel_lives(node.worker)
+            made = await wait_for_replacement(node, "t1")
+            restarting.cancel()
+            cancel_controllers(node.worker)
             there.update(node.runtime.there)
             return made
 
@@ -227,18 +229,18 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             assert [one.task_id for one in batch.replacements] == [made]
             node.worker.apply_assignments(assigned(on_this_node("t1")))
             assert node.worker.controllers[made].task.desired_state == RUNNING, "no answer is no refusal"
-            answer = dispatcher.AssignmentSet(
+            response = dispatcher.AssignmentSet(
                 type=dispatcher.ASSIGNMENT_SET_TYPE_INCREMENTAL, applies_to="s-1", results_in="s-2"
             )
-            change = answer.changes.add()
+            change = response.changes.add()
             change.assignment.task.CopyFrom(node.worker.controllers[made].task)
             change.action = dispatcher.ASSIGNMENT_ACTION_UPDATE if taken else dispatcher.ASSIGNMENT_ACTION_REMOVE
-            node.worker.apply_assignments(answer)
+            node.worker.apply_assignments(response)
             assert (node.worker.controllers[made].task.desired_state == RUNNING) == taken
             if taken:
-                cancel_lives(node.worker)
+                cancel_controllers(node.worker)
             else:
-                node.worker.controllers[made].container_ended(ContainerExit(143, False, now_ms()))  # noqa: FBT003
+                node.worker.controllers[made].container_exited(ContainerExit(143, False, now_ms()))  # noqa: FBT003
 
     there: dict[str, ContainerView] = {}
     made = ""
@@ -265,15 +267,15 @@ def test_acknowledgement_survives_an_agent_restart(tmp_path: Path) -> None:
             node.reporter.acknowledged((await node.reporter.next_batch()).batch)
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
-            standing_in = group.create_task(node.worker.stand_in())
+            restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
             await asyncio.sleep(0.2)
-            assert node.worker.is_alone
+            assert node.worker.is_offline
             assert list(node.worker.controllers) == ["t1"]
-            standing_in.cancel()
+            restarting.cancel()
 
     play(scenario)
-    assert TaskRecords(tmp_path).load()[0].told
+    assert TaskRecords(tmp_path).load()[0].acknowledged
 
 
 def test_offline_task_history_is_limited(tmp_path: Path) -> None:
@@ -282,7 +284,7 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
-            standing_in = group.create_task(node.worker.stand_in())
+            restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
             first = on_this_node()
             first.spec.restart.max_delay_ms = 0
@@ -306,7 +308,7 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
                 assert one.replaces == known
                 known = one.task_id
             assert known == last
-            standing_in.cancel()
-            cancel_lives(node.worker)
+            restarting.cancel()
+            cancel_controllers(node.worker)
 
     play(scenario)

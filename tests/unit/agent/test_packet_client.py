@@ -15,7 +15,7 @@ import pytest
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
-from unit.agent.test_network_sync import HERE
+from unit.agent.test_network_sync import LOCAL_NODE
 
 Answer = Callable[[dict[str, object]], dict[str, object] | None]
 
@@ -23,9 +23,9 @@ Answer = Callable[[dict[str, object]], dict[str, object] | None]
 class Server:
     """A fake server. Its callback returns the response, or None to close the connection."""
 
-    def __init__(self, path: Path, answer: Answer) -> None:
+    def __init__(self, path: Path, response: Answer) -> None:
         self.path = path
-        self.answer = answer
+        self.answer = response
         self.connections = 0
 
     async def run(self) -> None:
@@ -45,10 +45,10 @@ class Server:
         loop = asyncio.get_running_loop()
         while packet := await loop.sock_recv(connection, 1 << 20):
             request = json.loads(packet)
-            said = self.answer(request)
-            if said is None:
+            messages = self.answer(request)
+            if messages is None:
                 return
-            await loop.sock_sendall(connection, json.dumps({"seq": request["seq"], **said}).encode())
+            await loop.sock_sendall(connection, json.dumps({"seq": request["seq"], **messages}).encode())
 
 
 async def with_link(server: Server, link: PacketLink, scenario: Callable[[], object]) -> None:
@@ -154,7 +154,7 @@ def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> N
 
     async def scenario() -> None:
         await link.call("status")
-        sync = NetworkSync(link, HERE, list)
+        sync = NetworkSync(link, LOCAL_NODE, list)
         await sync._set_ports(items)
         await sync._tell_services("n", items)
         assert received == items * 2

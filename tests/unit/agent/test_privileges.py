@@ -8,7 +8,7 @@ import pytest
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.container_config import container_config
-from orch_agent.task.setup.privileges import check_policy, open_up
+from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_agent.unconfined import own_capabilities
 from orch_images.model import ImageConfig
 from orch_model import privileges
@@ -41,12 +41,12 @@ def test_other_binds_need_no_policy() -> None:
 
 def test_what_a_policy_allows() -> None:
     """A rule allows its privilege and any path below it, "privileged" allows everything, and the default is to deny."""
-    asked = ("host-network", "device:/dev/snd/timer", "bind:/etc/ssl")
-    assert Policy.of().first_refused(asked) == "host-network"
-    assert Policy.of(("host-network", "device:/dev/snd", "bind:/etc")).first_refused(asked) == ""
+    requested = ("host-network", "device:/dev/snd/timer", "bind:/etc/ssl")
+    assert Policy.of().first_refused(requested) == "host-network"
+    assert Policy.of(("host-network", "device:/dev/snd", "bind:/etc")).first_refused(requested) == ""
     assert Policy.of(("bind:/etc",)).first_refused(("bind:/etcetera",)) == "bind:/etcetera"
     assert Policy.of(("bind:/",)).first_refused(("device:/dev/a",)) == "device:/dev/a"
-    assert Policy.of(("privileged",)).first_refused(asked) == ""
+    assert Policy.of(("privileged",)).first_refused(requested) == ""
 
 
 def test_invalid_policy_rules_are_rejected() -> None:
@@ -68,9 +68,9 @@ def test_the_agent_follows_links(tmp_path: Path) -> None:
     check_policy(task, Policy.of(("bind:/etc",)), NODE)
 
 
-def config_of(task: Task) -> dict[str, object]:
+def make_config(task: Task) -> dict[str, object]:
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
-    open_up(config, task)
+    apply_privileges(config, task)
     return config
 
 
@@ -80,22 +80,22 @@ def test_device_is_created_and_allowed() -> None:
     task.spec.container.devices.append(
         DeviceMapping(host_path="/dev/full", container_path="/dev/mine", permissions="r")
     )
-    config = config_of(task)
+    config = make_config(task)
     assert config["linux"]["devices"][0]["path"] == "/dev/mine"  # type: ignore[index]
     rule = config["linux"]["resources"]["devices"][-1]  # type: ignore[index]
     assert rule == {"allow": True, "type": "c", "major": 1, "minor": 7, "access": "r"}
     task.spec.container.devices[0].host_path = "/etc/hosts"
     with pytest.raises(TaskFailure, match="not a device"):
-        config_of(task)
+        make_config(task)
 
 
 def test_only_privileged_tasks_are_unconfined() -> None:
     """Only a privileged task has all capabilities, all devices and no masked paths."""
     task = Task()
-    plain = config_of(task)
+    plain = make_config(task)
     assert "devices" not in plain["linux"]  # type: ignore[operator]
     task.spec.container.privileges.privileged = True
-    config = config_of(task)
+    config = make_config(task)
     assert config["linux"]["maskedPaths"] == []  # type: ignore[index]
     assert config["linux"]["resources"]["devices"] == [{"allow": True, "access": "rwm"}]  # type: ignore[index]
     process = config["process"]
@@ -110,14 +110,14 @@ def test_seccomp_can_be_disabled(asked: str) -> None:
     """Privileged tasks and those with seccomp=unconfined have no filter. Other tasks get the default."""
     task = Task()
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
-    open_up(config, task)
+    apply_privileges(config, task)
     assert config["linux"]["seccomp"]["defaultAction"] == "SCMP_ACT_ERRNO"
     if asked == "privileged":
         task.spec.container.privileges.privileged = True
     else:
         task.spec.container.privileges.seccomp = "unconfined"
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
-    open_up(config, task)
+    apply_privileges(config, task)
     assert config["linux"].get("seccomp") is None
 
 
@@ -127,7 +127,7 @@ def test_custom_seccomp_profile() -> None:
     task.spec.container.privileges.seccomp = '{"defaultAction": "SCMP_ACT_ALLOW"}'
     task.spec.container.privileges.privileged = True
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
-    open_up(config, task)
+    apply_privileges(config, task)
     assert config["linux"]["seccomp"]["defaultAction"] == "SCMP_ACT_ALLOW"
     for text, where in (("[]", "seccomp: must be"), ("{", "JSON"), ('{"defaultAction": "a", "rules": [1]}', "rules")):
         task.spec.container.privileges.seccomp = text
@@ -176,7 +176,7 @@ def test_host_namespaces() -> None:
     task.spec.container.namespaces.uts = task.spec.container.namespaces.ipc = "host"
     task.spec.container.device_cgroup_rules.append("c 189:* rw")
     config = container_config(task, ImageConfig(), ["true"], [], NODE)
-    open_up(config, task)
+    apply_privileges(config, task)
     assert {each["type"] for each in config["linux"]["namespaces"]} == {"pid", "mount", "cgroup", "network"}
     assert "hostname" not in config
     assert [mount["type"] for mount in config["mounts"] if mount["destination"] == "/dev/shm"] == ["bind"]

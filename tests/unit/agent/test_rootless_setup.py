@@ -115,23 +115,23 @@ def test_forwards_are_reconciled(api: tuple[Path, Slirp]) -> None:
     """Missing forwards are added, extra ones removed, correct ones kept and refused ones retried."""
     path, served = api
     forwarder = ports.PortForwarder(path, list)
-    forwarder.reconcile(ports.wanted_forwards([port(8080), port(8081, "127.0.0.1"), port(9)]))
+    forwarder.reconcile(ports.desired_forwards([port(8080), port(8081, "127.0.0.1"), port(9)]))
     assert served.forwards == {1: ("tcp", "0.0.0.0", 8080), 2: ("tcp", "127.0.0.1", 8081)}
     assert list(forwarder.reasons([port(8080)])) == []
     assert "port 9 is not published" in forwarder.reasons([port(8080), port(9)])[port(9).service_id]
-    forwarder.reconcile(ports.wanted_forwards([port(8080), port(8082)]))
+    forwarder.reconcile(ports.desired_forwards([port(8080), port(8082)]))
     assert served.forwards == {1: ("tcp", "0.0.0.0", 8080), 3: ("tcp", "0.0.0.0", 8082)}
     with pytest.raises(ValueError, match="slirp_add_hostfwd failed"):
-        slirp.ask(path, "add_hostfwd", proto="tcp", host_addr="127.0.0.1", host_port=9)
+        slirp.call(path, "add_hostfwd", proto="tcp", host_addr="127.0.0.1", host_port=9)
 
 
 def test_refused_port_is_explained() -> None:
     """A port below 1024 needs root. A higher port is probably in use."""
-    assert "need root" in ports.why_refused(("tcp", "0.0.0.0", 80), "failed")
-    assert "another program" in ports.why_refused(("tcp", "0.0.0.0", 8080), "failed")
+    assert "need root" in ports.refusal_reason(("tcp", "0.0.0.0", 80), "failed")
+    assert "another program" in ports.refusal_reason(("tcp", "0.0.0.0", 8080), "failed")
 
 
 def test_missing_slirp_raises_os_error(tmp_path: Path) -> None:
     """An unreachable slirp4netns raises OSError, which makes the forwarder retry."""
     with pytest.raises(OSError, match=os.strerror(2)):
-        slirp.ask(tmp_path / "absent.sock", "list_hostfwd")
+        slirp.call(tmp_path / "absent.sock", "list_hostfwd")

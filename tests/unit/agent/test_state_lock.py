@@ -15,11 +15,11 @@ from orch_agent import orchd
 def test_waits_for_the_lock_of_an_exiting_process(tmp_path: Path) -> None:
     """A killed process holds its lock until it has exited, and the next daemon waits for that."""
     path = tmp_path / "lock"
-    held = os.open(path, os.O_RDWR | os.O_CREAT)
-    fcntl.flock(held, fcntl.LOCK_EX)
-    ending = threading.Timer(0.1, os.close, (held,))
+    assigned = os.open(path, os.O_RDWR | os.O_CREAT)
+    fcntl.flock(assigned, fcntl.LOCK_EX)
+    ending = threading.Timer(0.1, os.close, (assigned,))
     ending.start()
-    assert orchd._locked(path)
+    assert orchd._acquire_lock(path)
     ending.join()
 
 
@@ -27,7 +27,7 @@ def test_held_lock_is_not_acquired(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """A second orchd on the same directory gives up."""
     monkeypatch.setattr(orchd, "LOCK_WAIT_S", 0.05)
     path = tmp_path / "lock"
-    held = os.open(path, os.O_RDWR | os.O_CREAT)
-    fcntl.flock(held, fcntl.LOCK_EX)
-    assert not orchd._locked(path)
-    os.close(held)
+    assigned = os.open(path, os.O_RDWR | os.O_CREAT)
+    fcntl.flock(assigned, fcntl.LOCK_EX)
+    assert not orchd._acquire_lock(path)
+    os.close(assigned)

@@ -13,15 +13,15 @@ from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext, now_ms
-from orch_agent.task.dependencies import Needs, from_bytes, to_bytes
-from orch_agent.task.preparation import Preparation
+from orch_agent.task.dependencies import TaskDependencies, from_bytes, to_bytes
+from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from unit.agent.scripted import ScriptedPreparation, play
+from unit.agent.scripted import ScriptedPreparer, play
 
 
 @dataclass
@@ -29,9 +29,9 @@ class ScriptedNode:
     """A fake runtime that holds a node's containers and records its calls."""
 
     there: dict[str, ContainerView] = field(default_factory=dict)
-    asked: list[str] = field(default_factory=list)
+    requested: list[str] = field(default_factory=list)
     deleted: list[str] = field(default_factory=list)
-    loses_links: int = 0
+    link_failures: int = 0
 
     async def subscribe(self) -> None:
         """Does nothing."""
@@ -42,7 +42,7 @@ class ScriptedNode:
 
     async def run(self, container_id: str, _request: ContainerRequest) -> ContainerView:
         """Starts a container, or waits for one that already exists."""
-        self.asked.append(container_id)
+        self.requested.append(container_id)
         self.there[container_id] = ContainerView(container_id, 4711, now_ms(), None)
         return self.there[container_id]
 
@@ -53,13 +53,13 @@ class ScriptedNode:
 
     async def delete_now(self, container_id: str) -> None:
         """Raises LinkLost the scripted number of times."""
-        if self.loses_links:
-            self.loses_links -= 1
+        if self.link_failures:
+            self.link_failures -= 1
             raise LinkLost("the runtime process went away")
         await self.delete(container_id)
 
 
-class ScriptedStores(ScriptedPreparation):
+class ScriptedStores(ScriptedPreparer):
     """A fake preparation with nothing to sweep."""
 
     def sweep(self, _live: Collection[str]) -> None:
@@ -75,10 +75,10 @@ class ScriptedStores(ScriptedPreparation):
         """Does nothing."""
 
 
-class SilentNetwork:
+class NullNetwork:
     """A fake network sync that ignores all changes."""
 
-    def apply(self, _held: object, _delta: object, *, confirm: str) -> list[Any]:
+    def apply(self, _assigned_objects: object, _delta: object, *, confirm: str) -> list[Any]:
         """Returns no requests."""
         del confirm
         return []
@@ -90,7 +90,7 @@ class Node:
 
     worker: Worker
     runtime: ScriptedNode
-    preparation: ScriptedStores
+    preparer: ScriptedStores
     records: TaskRecords
     reporter: StatusReporter
 
@@ -106,28 +106,28 @@ class Node:
         return controller.status.state if controller is not None else 0
 
 
-def make_node(folder: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) -> Node:
-    records, reporter, preparation = TaskRecords(folder), StatusReporter(), ScriptedStores()
-    around = TaskContext(
+def make_node(directory: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) -> Node:
+    records, reporter, preparer = TaskRecords(directory), StatusReporter(), ScriptedStores()
+    context = TaskContext(
         node_id="n1",
         runtime=cast("Runtime", runtime),
-        preparation=cast("Preparation", preparation),
+        preparer=cast("TaskPreparer", preparer),
         records=records,
-        completions=Completions(folder.parent / "completions"),
+        completions=Completions(directory.parent / "completions"),
         report=reporter.report,
     )
     worker = Worker(
-        around=around,
-        preparation=cast("Preparation", preparation),
+        context=context,
+        preparer=cast("TaskPreparer", preparer),
         records=records,
         reporter=reporter,
-        network=cast("NetworkSync", SilentNetwork()),
+        network=cast("NetworkSync", NullNetwork()),
         group=group,
     )
-    return Node(worker, runtime, preparation, records, reporter)
+    return Node(worker, runtime, preparer, records, reporter)
 
 
-def task_of(
+def make_task(
     task_id: str = "t1", *, state: types.TaskState.ValueType = types.TASK_STATE_ASSIGNED, slot: int = 1
 ) -> objects.Task:
     return objects.Task(
@@ -143,33 +143,33 @@ def assigned(*tasks: objects.Task) -> dispatcher.AssignmentSet:
     return received
 
 
-def remember(folder: Path, task: objects.Task, state: types.TaskState.ValueType) -> None:
+def write_record(directory: Path, task: objects.Task, state: types.TaskState.ValueType) -> None:
     """Writes the record that a previous agent would have left."""
-    records = TaskRecords(folder)
-    records.write_task(task, Needs())
+    records = TaskRecords(directory)
+    records.write_task(task, TaskDependencies())
     records.write_status(task.id, types.TaskStatus(state=state))
 
 
-def cancel_lives(worker: Worker) -> None:
-    for life in worker._lives.values():
-        life.cancel()
+def cancel_controllers(worker: Worker) -> None:
+    for harness in worker._lives.values():
+        harness.cancel()
 
 
 def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
     """Assignments that arrive before containers are adopted do not affect running tasks."""
 
     async def scenario() -> None:
-        remember(tmp_path, task_of(), types.TASK_STATE_RUNNING)
+        write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
         runtime = ScriptedNode(there={"t1": ContainerView("t1", 4711, now_ms(), None)})
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
-            node.worker.apply_assignments(assigned(task_of(state=types.TASK_STATE_RUNNING), task_of("t2", slot=2)))
+            node.worker.apply_assignments(assigned(make_task(state=types.TASK_STATE_RUNNING), make_task("t2", slot=2)))
             await asyncio.sleep(0.01)
             await node.worker.runtime_connected()
             await node.until("t2", types.TASK_STATE_RUNNING)
             assert node.worker.controllers["t1"].status.state == types.TASK_STATE_RUNNING
-            assert (runtime.asked, runtime.deleted) == (["t2"], [])
-            cancel_lives(node.worker)
+            assert (runtime.requested, runtime.deleted) == (["t2"], [])
+            cancel_controllers(node.worker)
 
     play(scenario)
 
@@ -178,14 +178,14 @@ def test_pending_start_is_requested_again(tmp_path: Path) -> None:
     """A restarted agent repeats an unfinished start request to learn its outcome."""
 
     async def scenario() -> None:
-        remember(tmp_path, task_of(), types.TASK_STATE_STARTING)
-        runtime = ScriptedNode(there={"t1": ContainerView("t1", 0, 0, None, being_made=True)})
+        write_record(tmp_path, make_task(), types.TASK_STATE_STARTING)
+        runtime = ScriptedNode(there={"t1": ContainerView("t1", 0, 0, None, is_starting=True)})
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             await node.worker.runtime_connected()
             await node.until("t1", types.TASK_STATE_RUNNING)
-            assert runtime.asked == ["t1"]
-            cancel_lives(node.worker)
+            assert runtime.requested == ["t1"]
+            cancel_controllers(node.worker)
 
     play(scenario)
 
@@ -194,20 +194,20 @@ def test_adoption_is_retried_after_a_runtime_crash(tmp_path: Path) -> None:
     """If the link breaks during adoption, the tasks are adopted on the next connection."""
 
     async def scenario() -> None:
-        remember(tmp_path, task_of(), types.TASK_STATE_RUNNING)
+        write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
         there = {name: ContainerView(name, 4711, now_ms(), None) for name in ("t1", "build-1")}
-        runtime = ScriptedNode(there=there, loses_links=1)
+        runtime = ScriptedNode(there=there, link_failures=1)
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             try:
                 await node.worker.runtime_connected()
             except LinkLost:
                 await node.worker.runtime_connected()
-            node.worker.apply_assignments(assigned(task_of(state=types.TASK_STATE_RUNNING), task_of("t2", slot=2)))
+            node.worker.apply_assignments(assigned(make_task(state=types.TASK_STATE_RUNNING), make_task("t2", slot=2)))
             await node.until("t2", types.TASK_STATE_RUNNING)
             assert node.worker.controllers["t1"].status.state == types.TASK_STATE_RUNNING
             assert runtime.deleted == ["build-1"]
-            cancel_lives(node.worker)
+            cancel_controllers(node.worker)
 
     play(scenario)
 
@@ -216,7 +216,7 @@ def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
     """The task is stopped even if the leader connects before the runtime does."""
 
     async def scenario() -> None:
-        remember(tmp_path, task_of(), types.TASK_STATE_STARTING)
+        write_record(tmp_path, make_task(), types.TASK_STATE_STARTING)
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             node.worker.apply_assignments(assigned())
@@ -224,7 +224,7 @@ def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
             async with asyncio.timeout(5):
                 while node.worker.controllers:  # noqa: ASYNC110 -- nobody is told
                     await asyncio.sleep(0.001)
-            assert node.runtime.asked == []
+            assert node.runtime.requested == []
 
     play(scenario)
     assert list(tmp_path.iterdir()) == []
@@ -232,12 +232,12 @@ def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
 
 def test_dependencies_survive_in_the_record() -> None:
     """Networks, secrets and configs are restored from a record unchanged."""
-    needs = Needs(
+    dependencies = TaskDependencies(
         networks={"n": objects.Network(id="n", vni=5)},
         secrets={"s": objects.Secret(id="s", content_digest="x")},
         configs={"c": objects.Config(id="c")},
     )
-    assert from_bytes(to_bytes(needs)) == needs
+    assert from_bytes(to_bytes(dependencies)) == dependencies
 
 
 def test_a_new_task_waits_for_an_abandoned_task_of_its_slot(tmp_path: Path) -> None:
@@ -251,14 +251,14 @@ def test_a_new_task_waits_for_an_abandoned_task_of_its_slot(tmp_path: Path) -> N
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, SlowToStop())
             await node.worker.runtime_connected()
-            node.worker.apply_assignments(assigned(task_of()))
+            node.worker.apply_assignments(assigned(make_task()))
             await node.until("t1", types.TASK_STATE_RUNNING)
             node.worker.session_lost()
-            node.worker.apply_assignments(assigned(task_of("t2"), task_of("t3", slot=2)))
+            node.worker.apply_assignments(assigned(make_task("t2"), make_task("t3", slot=2)))
             await node.until("t3", types.TASK_STATE_RUNNING)
-            assert node.runtime.asked == ["t1", "t3"]
+            assert node.runtime.requested == ["t1", "t3"]
             node.worker.controllers["t1"].container_vanished()
             await node.until("t2", types.TASK_STATE_RUNNING)
-            cancel_lives(node.worker)
+            cancel_controllers(node.worker)
 
     play(scenario)

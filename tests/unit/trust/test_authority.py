@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 
 from orch_agent.daemon import certificate_renewal as node_certificates
-from orch_agent.daemon.certificate_renewal import CertificateRenewer, Joined
+from orch_agent.daemon.certificate_renewal import CertificateRenewer, JoinResult
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
@@ -41,7 +41,7 @@ from unit.trust.servers import DAY_MS, TestCluster, serving, store_with
 pytestmark = pytest.mark.slow
 
 
-async def join(manager: RealManager, token: str, hostname: str = "two", previous: Identity | None = None) -> Joined:
+async def join(manager: RealManager, token: str, hostname: str = "two", previous: Identity | None = None) -> JoinResult:
     return await node_certificates.join(manager.address, token, hostname=hostname, previous=previous)
 
 

@@ -41,8 +41,8 @@ class BindSource:
     hidden: tuple[str, ...] = ()
 
 
-def check_source(source: str, policy: Policy, own_folders: Collection[str], *, read_only: bool) -> BindSource:
-    """Resolves the source of a bind mount. `own_folders` hold the daemon's state, keys and sockets.
+def check_source(source: str, policy: Policy, daemon_dirs: Collection[str], *, read_only: bool) -> BindSource:
+    """Resolves the source of a bind mount. `daemon_dirs` hold the daemon's state, keys and sockets.
 
     Raises:
         BindRefused: the message says why, and how to allow it.
@@ -50,22 +50,22 @@ def check_source(source: str, policy: Policy, own_folders: Collection[str], *, r
     if not source.startswith("/") or "\0" in source:
         raise BindRefused(f"the bind source {source!r}; use an absolute path")
     source = normal_path(source)
-    folders = [path for level in policy.levels for kind, path in map(split_path, level.allow) if kind == BIND]
+    directories = [path for level in policy.levels for kind, path in map(split_path, level.allow) if kind == BIND]
     try:
         path = os.path.realpath(source)
-        shared = {os.path.realpath(folder) for folder in folders} - {"/"}
+        shared = {os.path.realpath(directory) for directory in directories} - {"/"}
         policy = Policy(tuple(_resolve_rules(level, shared) for level in policy.levels))
         named = _follow_trusted_links(source, shared)
-        roots = (_follow_trusted_links(folder, shared) for folder in folders)
-        around = [root for root in roots if root != "/" and is_below(named, root)]
+        roots = (_follow_trusted_links(directory, shared) for directory in directories)
+        enclosing = [root for root in roots if root != "/" and is_below(named, root)]
     except OSError as error:
         raise BindRefused(f"the bind source {source}, which changed while it was checked") from error
-    if around and not any(is_below(path, folder) for folder in around):
-        raise BindRefused(f"{source}: a symbolic link leads out of {around[0]} to {path}; mount the target directly")
+    if enclosing and not any(is_below(path, directory) for directory in enclosing):
+        raise BindRefused(f"{source}: a symbolic link leads out of {enclosing[0]} to {path}; mount the target directly")
     if not policy.allows(privilege := bind_privilege(path, read_only=read_only)):
         raise BindRefused(f"{privilege}; {how_to_allow([privilege])}")
 
-    own = [os.path.realpath(folder) for folder in own_folders]
+    own = [os.path.realpath(directory) for directory in daemon_dirs]
     unwritable = _protected(path, policy, [*own, os.path.realpath(sys.prefix)], read_only=False)
     protected = _protected(path, policy, own, read_only=True) if read_only else unwritable
     if protected and (not read_only or path in protected):
@@ -75,16 +75,18 @@ def check_source(source: str, policy: Policy, own_folders: Collection[str], *, r
     return BindSource(path, policy.allows(BIND + path) and not unwritable, hidden)
 
 
-def _protected(path: str, policy: Policy, folders: Collection[str], *, read_only: bool) -> list[str]:
+def _protected(path: str, policy: Policy, directories: Collection[str], *, read_only: bool) -> list[str]:
     """Returns the parts of orch's directories that mounting `path` exposes, unless a rule names them explicitly."""
     if policy.allows(f"{BIND}/"):
         return []
     parts = []
-    for folder in folders:
-        if is_below(path, folder) or is_below(folder, path):
-            part = max(path, folder, key=len)
+    for directory in directories:
+        if is_below(path, directory) or is_below(directory, path):
+            part = max(path, directory, key=len)
             configured = (rule for level in policy.levels[:-1] for rule in level.allow)
-            explicit = Rules((f"{BIND}{folder}/binds", *(r for r in configured if is_below(split_path(r)[1], folder))))
+            explicit = Rules(
+                (f"{BIND}{directory}/binds", *(r for r in configured if is_below(split_path(r)[1], directory)))
+            )
             if not explicit.verdict(bind_privilege(part, read_only=read_only)):
                 parts.append(part)
     return parts
@@ -117,8 +119,8 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str,
         TaskFailure: the source is missing or cannot be created, or the propagation is not valid.
     """
 
-    def failure(why: str) -> TaskFailure:
-        return TaskFailure(f"mount at {target}: {why}", types.FAILURE_REASON_MOUNT)
+    def failure(reason: str) -> TaskFailure:
+        return TaskFailure(f"mount at {target}: {reason}", types.FAILURE_REASON_MOUNT)
 
     propagation = mount.bind.propagation or "rprivate"
     if propagation not in _PROPAGATIONS:  # any other mount option, such as "rw", would take effect
@@ -136,5 +138,5 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str,
     options = ["bind" if mount.bind.non_recursive else "rbind", "ro" if mount.read_only else "rw", NO_SYMLINKS_OPTION]
     # File systems that the node mounts later would propagate into the container writable.
     options += [propagation] if source.may_write else ["rprivate"]
-    options += [HIDE_OPTION + folder for folder in source.hidden]
+    options += [HIDE_OPTION + directory for directory in source.hidden]
     return {"destination": target, "type": "bind", "source": source.path, "options": options}

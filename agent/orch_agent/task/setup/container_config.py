@@ -115,7 +115,7 @@ def _capability(name: str) -> str:
     return full
 
 
-def seccomp(profile: str, held: Sequence[str]) -> dict[str, Any] | None:
+def seccomp(profile: str, granted: Sequence[str]) -> dict[str, Any] | None:
     """Returns the seccomp filter for a JSON profile, the default filter for "", or None for "unconfined".
 
     Raises:
@@ -124,14 +124,14 @@ def seccomp(profile: str, held: Sequence[str]) -> dict[str, Any] | None:
     if profile == UNCONFINED:
         return None
     try:
-        return marshal.loads(_seccomp(profile, tuple(held)))  # type: ignore[no-any-return] # noqa: S302 -- written below
+        return marshal.loads(_seccomp(profile, tuple(granted)))  # type: ignore[no-any-return] # noqa: S302 -- written below
     except InvalidConfig as error:
         raise TaskFailure(f"security_opt: {error}", types.FAILURE_REASON_START) from error
 
 
 @lru_cache(maxsize=64)
-def _seccomp(profile: str, held: tuple[str, ...]) -> bytes:
-    return marshal.dumps(resolve_profile(read_profile(profile) if profile else default_profile(), held, Host.here()))
+def _seccomp(profile: str, granted: tuple[str, ...]) -> bytes:
+    return marshal.dumps(resolve_profile(read_profile(profile) if profile else default_profile(), granted, Host.here()))
 
 
 def rlimits(ulimits: Sequence[types.Ulimit]) -> list[dict[str, Any]]:
@@ -145,7 +145,7 @@ def rlimits(ulimits: Sequence[types.Ulimit]) -> list[dict[str, Any]]:
     for ulimit in ulimits:
         soft = _UNLIMITED if ulimit.soft < 0 else ulimit.soft
         chosen[f"RLIMIT_{ulimit.name.upper()}"] = (soft, _UNLIMITED if ulimit.hard < 0 else ulimit.hard)
-    return [{"type": kind, "soft": soft, "hard": most} for kind, (soft, most) in sorted(chosen.items())]
+    return [{"type": kind, "soft": soft, "hard": hard_limit} for kind, (soft, hard_limit) in sorted(chosen.items())]
 
 
 def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, Any]:
@@ -153,7 +153,7 @@ def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, 
 
     As in Docker, a CPU limit becomes a quota per 100 ms and a reservation becomes shares (1024 per CPU).
     """
-    wanted: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     memory: dict[str, int] = {}
     if limits.memory_bytes:
         memory["limit"] = limits.memory_bytes
@@ -162,7 +162,7 @@ def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, 
     if reservations.memory_bytes:
         memory["reservation"] = min(reservations.memory_bytes, limits.memory_bytes or reservations.memory_bytes)
     if memory:
-        wanted["memory"] = memory
+        result["memory"] = memory
     cpu: dict[str, int] = {}
     if limits.cpu_quota_us:
         cpu["quota"] = limits.cpu_quota_us
@@ -174,12 +174,12 @@ def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, 
     if shares:
         cpu["shares"] = min(max(shares, 2), 262_144)
     if cpu:
-        wanted["cpu"] = cpu
+        result["cpu"] = cpu
     if limits.cpuset:
-        wanted.setdefault("cpu", {})["cpus"] = limits.cpuset
+        result.setdefault("cpu", {})["cpus"] = limits.cpuset
     if limits.blkio_weight or limits.blkio_devices:
-        wanted["blockIO"] = block_io(limits)
-    return wanted
+        result["blockIO"] = block_io(limits)
+    return result
 
 
 def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
@@ -197,13 +197,13 @@ def _with_shm(
 ) -> list[dict[str, Any]]:
     """Returns the default mounts that the task does not override, with /dev/shm at the requested size."""
     replaced = {mount["destination"] for mount in own}
-    kept = [mount for mount in base if mount["destination"] not in replaced]
+    retained = [mount for mount in base if mount["destination"] not in replaced]
     size = spec.shm_size_bytes or defaults.SHM_SIZE_BYTES  # tmpfs treats 0 as unlimited.
-    for mount in kept:
+    for mount in retained:
         if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
             options = [option for option in mount["options"] if not option.startswith("size=")]
             mount["options"] = [*options, f"size={size}"]
-    return kept
+    return retained
 
 
 def block_io(limits: types.Limits) -> dict[str, Any]:
@@ -212,15 +212,15 @@ def block_io(limits: types.Limits) -> dict[str, Any]:
     Raises:
         TaskFailure: a path is not a block device on this node.
     """
-    wanted: dict[str, Any] = {"weight": limits.blkio_weight} if limits.blkio_weight else {}
+    result: dict[str, Any] = {"weight": limits.blkio_weight} if limits.blkio_weight else {}
     for device in limits.blkio_devices:
         numbers = _numbers(device.path)
         if device.weight:
-            wanted.setdefault("weightDevice", []).append({**numbers, "weight": device.weight})
+            result.setdefault("weightDevice", []).append({**numbers, "weight": device.weight})
         for field, key in _RATES.items():
             if rate := getattr(device, field):
-                wanted.setdefault(key, []).append({**numbers, "rate": rate})
-    return wanted
+                result.setdefault(key, []).append({**numbers, "rate": rate})
+    return result
 
 
 def _numbers(path: str) -> dict[str, int]:

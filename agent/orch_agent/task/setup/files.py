@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
-from orch_agent.task.setup.templates import Contents
+from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 from orch_model.templates.placeholders import NodeFacts
 from orch_network.dns.upstream import parse_resolv_conf
@@ -92,7 +92,7 @@ def _last_line(text: str, key: str) -> list[str]:
 
 
 def write_task_files(
-    folder: Path,
+    directory: Path,
     task: objects.Task,
     *,
     node: NodeFacts,
@@ -105,38 +105,38 @@ def write_task_files(
     Raises:
         TaskFailure: a secret or config that the task uses has not been delivered to this node.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     own_name = process.hostname(task, node)
     plain = {
-        "hosts": hosts_file(task, own_name, gateway, _of_host("/etc/hosts")),
+        "hosts": hosts_file(task, own_name, gateway, _read_host_file("/etc/hosts")),
         "hostname": f"{own_name}\n",
-        "resolv.conf": resolv_conf(task, _of_host("/etc/resolv.conf")),
+        "resolv.conf": resolv_conf(task, _read_host_file("/etc/resolv.conf")),
     }
     binds = []
     for name, text in plain.items():
-        path = folder / name
+        path = directory / name
         path.write_text(text, encoding="utf-8")
         path.chmod(0o644)
         binds.append(BindFile(path, f"/etc/{name}", read_only=len(text.encode()) > COPIED_FILES_BYTES // 4))
-    contents = Contents(task, node, secrets, configs)
+    contents = FileRenderer(task, node, secrets, configs)
     for reference in task.spec.container.secrets:
         secret = secrets.get(reference.secret_id)
         if secret is None:
             raise _missing("secret", reference.secret_name)
         target = _target(reference.file.path or reference.secret_name, "/run/secrets")
-        source = _write_data(folder / "secrets", reference.secret_id, reference.file, contents.of(secret))
+        source = _write_data(directory / "secrets", reference.secret_id, reference.file, contents.render(secret))
         binds.append(BindFile(source, target, read_only=True))
     for use in task.spec.container.configs:
         config = configs.get(use.config_id)
         if config is None:
             raise _missing("config", use.config_name)
         target = _target(use.file.path or use.config_name, "/")
-        source = _write_data(folder / "configs", use.config_id, use.file, contents.of(config))
+        source = _write_data(directory / "configs", use.config_id, use.file, contents.render(config))
         binds.append(BindFile(source, target, read_only=True))
     return binds
 
 
-def _of_host(path: str) -> str:
+def _read_host_file(path: str) -> str:
     """Returns the contents of a file on the node, or an empty string if it is missing."""
     try:
         return Path(path).read_text(encoding="utf-8", errors="replace")
@@ -144,15 +144,15 @@ def _of_host(path: str) -> str:
         return ""
 
 
-def remove_task_files(folder: Path) -> None:
+def remove_task_files(directory: Path) -> None:
     """Deletes a task's files, including its secrets."""
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
 
 
-def remove_secret_files(folder: Path) -> None:
+def remove_secret_files(directory: Path) -> None:
     """Deletes a task's secrets, and its configs, whose templates can contain secrets."""
     for name in ("secrets", "configs"):
-        remove_task_files(folder / name)
+        remove_task_files(directory / name)
 
 
 def _missing(kind: str, name: str) -> TaskFailure:
@@ -161,15 +161,15 @@ def _missing(kind: str, name: str) -> TaskFailure:
     )
 
 
-def _target(path: str, folder: str) -> str:
-    return str(PurePosixPath(folder, path))
+def _target(path: str, directory: str) -> str:
+    return str(PurePosixPath(directory, path))
 
 
-def _write_data(folder: Path, name: str, file: types.FileTarget, data: bytes) -> Path:
-    folder.mkdir(mode=0o700, exist_ok=True)
+def _write_data(directory: Path, name: str, file: types.FileTarget, data: bytes) -> Path:
+    directory.mkdir(mode=0o700, exist_ok=True)
     # An object may be mounted twice with different owners or modes, so both are part of the file name.
     mode = file.mode if file.HasField("mode") else _DEFAULT_FILE_MODE
-    path = folder / f"{name}-{file.uid or 0}-{file.gid or 0}-{mode:o}"
+    path = directory / f"{name}-{file.uid or 0}-{file.gid or 0}-{mode:o}"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as handle:
         handle.write(data)

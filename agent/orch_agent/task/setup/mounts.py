@@ -97,7 +97,7 @@ async def mount_volumes(
     return mounted
 
 
-def make_mounts(
+def build_mounts(
     task: objects.Task,
     image: ImageInfo,
     lower_dirs: Sequence[str],
@@ -186,13 +186,13 @@ def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> Oc
     return {"destination": target, "type": "bind", "source": source, "options": options}
 
 
-def _check_subpath(folder: str, subpath: str, what: str) -> None:
+def _check_subpath(directory: str, subpath: str, what: str) -> None:
     """Checks a subpath early to give a clear error. The runtime is responsible for resolving links safely.
 
     Raises:
         TaskFailure: the subpath does not exist.
     """
-    top = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    top = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.close(open_in_root(top, subpath, os.O_PATH))
     except KernelError as error:

@@ -19,7 +19,7 @@ from orch_proto import types_pb2 as types
 
 
 def check_policy(
-    task: objects.Task, policy: Policy, node: NodeFacts, own_folders: Collection[str] = ()
+    task: objects.Task, policy: Policy, node: NodeFacts, daemon_dirs: Collection[str] = ()
 ) -> dict[int, BindSource]:
     """Enforces the node's policy independently of the manager. Symbolic links in bind sources are resolved.
 
@@ -27,7 +27,7 @@ def check_policy(
         task: the task to check.
         policy: the node's policy.
         node: the node's values for templates.
-        own_folders: the directories that hold the daemon's state, keys and sockets.
+        daemon_dirs: the directories that hold the daemon's state, keys and sockets.
 
     Returns:
         The checked sources of the bind mounts, by position among the task's mounts. Only these may be mounted.
@@ -36,24 +36,24 @@ def check_policy(
         TaskFailure: the policy denies a privilege, or the task uses settings from a newer version.
     """
     spec = task.spec.container
-    asked = [
-        word
-        for word in privileges.required_by_task(task)
-        if not word.startswith((privileges.BIND, privileges.BIND_READ_ONLY))
+    required = [
+        privilege
+        for privilege in privileges.required_by_task(task)
+        if not privilege.startswith((privileges.BIND, privileges.BIND_READ_ONLY))
     ]
     for mount in spec.mounts:
         if file_system := expanded_file_system(mount, task, node):
-            asked += privileges.required_to_mount(file_system)
+            required += privileges.required_to_mount(file_system)
     if has_unknown_fields(task.spec.container):
         raise TaskFailure(
             "the task uses settings that this node's version of orch does not know; upgrade the node",
             types.FAILURE_REASON_START,
         )
-    if refused := policy.first_refused(asked):
+    if refused := policy.first_refused(required):
         raise _refusal(f"{refused}; {how_to_allow([refused])}")
     try:
         return {
-            position: check_source(expand(mount.source, task, node), policy, own_folders, read_only=mount.read_only)
+            position: check_source(expand(mount.source, task, node), policy, daemon_dirs, read_only=mount.read_only)
             for position, mount in enumerate(spec.mounts)
             if mount.type == types.MOUNT_TYPE_BIND
         }
@@ -65,7 +65,7 @@ def _refusal(what: str) -> TaskFailure:
     return TaskFailure(f"the policy of this node does not allow {what}", types.FAILURE_REASON_START)
 
 
-def open_up(config: dict[str, Any], task: objects.Task) -> None:
+def apply_privileges(config: dict[str, Any], task: objects.Task) -> None:
     """Adds the task's devices and host namespaces to a configuration, and unconfines it if the task is privileged.
 
     Raises:
@@ -88,7 +88,7 @@ def open_up(config: dict[str, Any], task: objects.Task) -> None:
                 "access": access,
             }
             for mapping in spec.devices
-            for device, access in ((one, mapping.permissions or "rwm") for one in _mapped(mapping))
+            for device, access in ((entry, mapping.permissions or "rwm") for entry in _mapped(mapping))
         ]
         linux["resources"]["devices"] += [_device_rule(text) for text in spec.device_cgroup_rules]
     if devices:
@@ -102,11 +102,11 @@ def _share_namespaces(config: dict[str, Any], modes: types.NamespaceModes) -> No
     if "uts" in shared:
         config.pop("hostname", None)
     if "ipc" in shared:
-        place = "/dev/shm"  # noqa: S108 -- a mount target
-        mounts = [mount for mount in config["mounts"] if mount["destination"] != place]
+        shm = "/dev/shm"  # noqa: S108 -- a mount target
+        mounts = [mount for mount in config["mounts"] if mount["destination"] != shm]
         config["mounts"] = [
             *mounts,
-            {"destination": place, "type": "bind", "source": place, "options": ["rbind", "nosuid", "noexec", "nodev"]},
+            {"destination": shm, "type": "bind", "source": shm, "options": ["rbind", "nosuid", "noexec", "nodev"]},
         ]
 
 

@@ -23,8 +23,8 @@ def arguments(spec: specs.ContainerSpec, image: ImageConfig) -> tuple[str, ...]:
 
 def hostname(task: objects.Task, node: NodeFacts) -> str:
     """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
-    given = expand(task.spec.container.hostname, task, node)
-    return given or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
+    configured = expand(task.spec.container.hostname, task, node)
+    return configured or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
 
 
 def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list[str]:

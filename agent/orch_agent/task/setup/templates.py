@@ -14,7 +14,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
 
-class Contents:
+class FileRenderer:
     """Renders templates. A template refers to a secret or config by its file name in the task.
 
     Args:
@@ -47,7 +47,7 @@ class Contents:
             },
         }
 
-    def of(self, stored: objects.Secret | objects.Config) -> bytes:
+    def render(self, stored: objects.Secret | objects.Config) -> bytes:
         """Returns the file contents for a secret or config.
 
         Raises:
@@ -64,13 +64,13 @@ class Contents:
             if kind in ("secret", "config"):
                 key = _file_name(key)
                 if key not in values:
-                    why = f"its template refers to the {kind} {key}, which the service does not use"
-                    raise TaskFailure(f"{name}: {why}; add it to the service", types.FAILURE_REASON_DEPENDENCY)
+                    reason = f"its template refers to the {kind} {key}, which the service does not use"
+                    raise TaskFailure(f"{name}: {reason}; add it to the service", types.FAILURE_REASON_DEPENDENCY)
             value = values.get(key, "")
             inserted += len(value)
             if inserted > defaults.TEMPLATE_INSERTED_BYTES:
-                why = f"its template inserts more than {defaults.TEMPLATE_INSERTED_BYTES} bytes"
-                raise TaskFailure(f"{name}: {why}; split it into several files", types.FAILURE_REASON_DEPENDENCY)
+                reason = f"its template inserts more than {defaults.TEMPLATE_INSERTED_BYTES} bytes"
+                raise TaskFailure(f"{name}: {reason}; split it into several files", types.FAILURE_REASON_DEPENDENCY)
             return value
 
         try:

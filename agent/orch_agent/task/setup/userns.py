@@ -18,7 +18,7 @@ from orch_runtime.config.mounts import IDMAP_OPTION
 
 
 def id_shift(task: objects.Task, policies: Collection[str]) -> IdShift | None:
-    """Returns the ids of the task's user namespace, or None if it shares the node's.
+    """Returns the IDs of the task's user namespace, or None if it shares the node's.
 
     Raises:
         TaskFailure: the task is privileged and asks for a user namespace.
@@ -29,7 +29,7 @@ def id_shift(task: objects.Task, policies: Collection[str]) -> IdShift | None:
         raise TaskFailure("a privileged task cannot have a user namespace; remove userns", types.FAILURE_REASON_START)
     if spec.privileges.privileged or mode == "host" or not (mode or USERNS_DEFAULT in policies):
         return None
-    # A rootless node has no ids to spare, and its root is already unprivileged on the host.
+    # A rootless node has no IDs to spare, and its root is already unprivileged on the host.
     return None if in_user_namespace() else IdShift.for_task(task.id)
 
 
