@@ -156,7 +156,7 @@ def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> N
         await link.call("status")
         sync = NetworkSync(link, LOCAL_NODE, list)
         await sync._set_ports(items)
-        await sync._tell_services("n", items)
+        await sync._send_services("n", items)
         assert received == items * 2
 
     asyncio.run(with_link(Server(link.path, answer), link, scenario))

@@ -151,8 +151,8 @@ def write_record(directory: Path, task: objects.Task, state: types.TaskState.Val
 
 
 def cancel_controllers(worker: Worker) -> None:
-    for harness in worker._lives.values():
-        harness.cancel()
+    for run in worker._runs.values():
+        run.cancel()
 
 
 def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
