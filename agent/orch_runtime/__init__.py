@@ -1,1 +1,1 @@
-"""The container runtime: a plan in, an isolated process out."""
+"""The container runtime, which turns a plan into an isolated process."""

@@ -1,4 +1,4 @@
-"""Linux capabilities by name: bit numbers of include/uapi/linux/capability.h."""
+"""Linux capability names and their bit numbers (include/uapi/linux/capability.h)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _last: list[int] = []
 
 
 def last_capability() -> int:
-    """Return the number of the highest capability this kernel knows."""
+    """Returns the highest capability number that this kernel supports."""
     if not _last:
         with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
             _last.append(int(file.read()))
@@ -21,7 +21,7 @@ def last_capability() -> int:
 
 
 def mask_of(names: list[str]) -> int:
-    """Return the bit mask of capability names; KeyError names an unknown one."""
+    """Returns the bit mask for capability names. Raises KeyError for an unknown name."""
     mask = 0
     for name in names:
         mask |= 1 << NUMBERS[name]

@@ -16,7 +16,10 @@ from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult, Ex
 
 
 class RuntimeClient:
-    """One connection. Not thread-safe. Every method raises RuntimeFailure; Unavailable if the supervisor goes away."""
+    """A connection to the supervisor. It is not thread-safe.
+
+    Methods raise RuntimeFailure or KernelError. A lost connection is reported as Unavailable.
+    """
 
     def __init__(self, path: str, *, connect_timeout_s: float = 5.0, timeout_s: float = 60.0) -> None:
         self._path = path
@@ -32,12 +35,13 @@ class RuntimeClient:
         except OSError as error:
             self._socket.close()
             raise Unavailable(
-                f"no runtime answers on {path}: {error.strerror or error}; start it with `orch-runtime keeper`"
+                f"cannot connect to the runtime at {path}: {error.strerror or error}; start it with "
+                "`orch-runtime keeper`"
             ) from error
         enlarge_buffers(self._socket, protocol.MAX_MESSAGE_BYTES * 2)
 
     def close(self) -> None:
-        """End the connection."""
+        """Closes the connection."""
         self._socket.close()
 
     def __enter__(self) -> Self:
@@ -47,7 +51,7 @@ class RuntimeClient:
         self.close()
 
     def send(self, op: str, *, descriptors: Sequence[int] = (), **arguments: object) -> int:
-        """Send a request without waiting; returns its number for `wait`."""
+        """Sends a request without waiting and returns its sequence number for `wait`."""
         self._seq += 1
         data = protocol.encode({"seq": self._seq, "op": op, **arguments})
         ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
@@ -55,7 +59,7 @@ class RuntimeClient:
         try:
             self._socket.sendmsg([data], ancillary)
         except OSError as error:
-            raise Unavailable(f"the runtime on {self._path} went away: {error}") from error
+            raise Unavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
         return self._seq
 
     def _receive(self, deadline: float) -> dict[str, Any]:
@@ -63,15 +67,15 @@ class RuntimeClient:
         try:
             size = self._socket.recv_into(self._buffer)
         except TimeoutError as error:
-            raise Unavailable(f"the runtime on {self._path} did not answer in time") from error
+            raise Unavailable(f"timed out waiting for the runtime at {self._path}") from error
         except OSError as error:
-            raise Unavailable(f"the runtime on {self._path} went away: {error}") from error
+            raise Unavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
         if size == 0:
-            raise Unavailable(f"the runtime on {self._path} closed the connection")
+            raise Unavailable(f"the runtime at {self._path} closed the connection")
         return protocol.decode(bytes(memoryview(self._buffer)[:size]))
 
     def wait(self, seq: int, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return the answer to request `seq`, keeping other answers and events for later."""
+        """Returns the response to request `seq`, buffering other responses and events."""
         deadline = time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
         while seq not in self._answers:
             message = self._receive(deadline)
@@ -84,35 +88,35 @@ class RuntimeClient:
         return protocol.answer_of(self._answers.pop(seq))
 
     def call(self, op: str, *, timeout_s: float | None = None, **arguments: object) -> dict[str, Any]:
-        """Send a request and wait for its answer."""
+        """Sends a request and waits for the response."""
         return self.wait(self.send(op, descriptors=(), **arguments), timeout_s)
 
     def create(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
-        """Set a container up to the point before its program is executed."""
+        """Creates a container without starting its program."""
         return protocol.parse_state(self.wait(self.send(protocol.OP_CREATE, plan=plan, descriptors=descriptors)))
 
     def start(self, container_id: str) -> ContainerState:
-        """Execute the program of a created container."""
+        """Starts a created container."""
         return protocol.parse_state(self.call(protocol.OP_START, id=container_id))
 
     def run(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
-        """Create and start. `descriptors` (stdin, stdout, stderr) take the place of the plan's log."""
+        """Creates and starts a container. `descriptors` (stdin, stdout, stderr) replace the plan's log."""
         return protocol.parse_state(self.wait(self.send(protocol.OP_RUN, plan=plan, descriptors=descriptors)))
 
     def kill(self, container_id: str, signal: int = 15, *, everyone: bool = False) -> None:
-        """Send a signal to the first process, or to all."""
+        """Sends a signal to the container's init process, or to all of its processes."""
         self.call(protocol.OP_KILL, id=container_id, signal=int(signal), all=everyone)
 
     def delete(self, container_id: str, *, force: bool = False) -> None:
-        """Forget a container that has exited; `force` kills it first."""
+        """Deletes an exited container. With `force`, a running container is killed first."""
         self.call(protocol.OP_DELETE, id=container_id, force=force)
 
     def state(self, container_id: str) -> ContainerState:
-        """Return one container."""
+        """Returns the state of a container."""
         return protocol.parse_state(self.call(protocol.OP_STATE, id=container_id))
 
     def list(self) -> Sequence[ContainerState]:
-        """Return every container, those that exited included until they are deleted."""
+        """Returns all containers, including exited ones that have not been deleted."""
         return [protocol.parse_state(entry) for entry in self.call(protocol.OP_LIST)["containers"]]
 
     def exec(
@@ -126,7 +130,10 @@ class RuntimeClient:
         timeout_ms: int = 30_000,
         max_output_bytes: int = 65536,
     ) -> ExecResult:
-        """Run a command inside a container. `env` adds to the container's; empty cwd and user mean the container's."""
+        """Runs a command in a container.
+
+        `env` extends the container's environment. `cwd` and `user` default to the container's.
+        """
         answer = self.call(
             protocol.OP_EXEC,
             timeout_s=timeout_ms / 1000 + self._timeout_s,
@@ -141,29 +148,29 @@ class RuntimeClient:
         return protocol.parse_exec(answer)
 
     def stats(self, ids: Sequence[str] | None = None) -> Sequence[ContainerStats]:
-        """Return the usage of all running containers, or of some."""
+        """Returns the resource usage of the given containers, or of all running ones."""
         answer = self.call(protocol.OP_STATS, ids=None if ids is None else [*ids])
         return [protocol.parse_stats(entry) for entry in answer["stats"]]
 
     def update(self, container_id: str, limits: LimitsPlan) -> Sequence[str]:
-        """Change limits of a running container; returns warnings."""
+        """Changes the limits of a running container and returns any warnings."""
         answer = self.call(protocol.OP_UPDATE, id=container_id, limits=limits)
         return [str(entry) for entry in answer.get("warnings", ())]
 
     def pause(self, container_id: str) -> None:
-        """Freeze every process."""
+        """Freezes all processes of a container."""
         self.call(protocol.OP_PAUSE, id=container_id)
 
     def resume(self, container_id: str) -> None:
-        """Thaw."""
+        """Resumes a paused container."""
         self.call(protocol.OP_RESUME, id=container_id)
 
     def subscribe(self) -> None:
-        """Ask for events; read them with `events`."""
+        """Subscribes to events, which `events` then yields."""
         self.call(protocol.OP_SUBSCRIBE)
 
     def events(self, timeout_s: float) -> Iterator[ExitEvent | OomEvent]:
-        """Yield events as they come, until timeout_s has passed."""
+        """Yields events as they arrive, for `timeout_s` seconds."""
         deadline = time.monotonic() + timeout_s
         while True:
             while self._events:
@@ -181,9 +188,12 @@ class RuntimeClient:
                 self._events.append(event)
 
     def version(self) -> Mapping[str, Any]:
-        """Return version, pid, cgroup version and counters of the supervisor."""
+        """Returns the supervisor's version, PID, cgroup version and counters."""
         return self.call(protocol.OP_VERSION)
 
     def shutdown(self, *, force: bool = False) -> None:
-        """Stop the keeper and its wards; refused while containers are there, unless forced (which kills them)."""
+        """Stops the keeper and its managed processes.
+
+        This fails while containers are running, unless `force` is set, which kills them.
+        """
         self.call(protocol.OP_SHUTDOWN, force=force)

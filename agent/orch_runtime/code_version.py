@@ -1,4 +1,4 @@
-"""Which code a process runs, so that one that outlived an upgrade can be told."""
+"""A checksum of the installed code, used to detect a supervisor that predates an upgrade."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import orch_kernel
 
 
 def code_version() -> str:
-    """Return a checksum over the names, sizes and times of this package's files as they are on disk now."""
+    """Returns a checksum of the paths, sizes and modification times of this package and `orch_kernel`."""
     checksum = 0
     pending = [os.path.dirname(__file__), *orch_kernel.__path__]
     while pending:

@@ -1,7 +1,7 @@
-"""`orch-runtime`: the OCI command line; and, for a `--root` that a keeper serves, the keeper's.
+"""The `orch-runtime` entry point, which dispatches to the OCI command line or the keeper's.
 
-Which of the two is decided by the socket of a running keeper below `--root`, and by the commands that only a keeper
-has. Nothing else is imported before that is known: every container that another engine starts waits for it.
+The keeper's command line handles keeper-only commands and any `--root` that contains a keeper's socket. Imports are
+deferred until this is decided, because they add to the start time of every container.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 _KEEPER_COMMANDS = ("keeper", "stats", "version", "shutdown")
 _ENTERING = ("create", "run", "exec")
 _KEEPER_SOCKET = "runtime.sock"
-# Python looks for garbage after each 700 objects, which takes a twentieth of a container's start and finds none.
+# By default Python collects garbage every 700 allocations. That costs 5% of a container start and frees nothing.
 _GARBAGE_AFTER = 100_000
 _WITH_VALUE = ("--root", "--log", "--log-format", "--cgroup-manager", "--rootless", "--criu")
 
 
 def _root_and_command(words: Sequence[str]) -> tuple[str, str]:
-    """Return `--root` ("" when not given) and the command's name."""
+    """Returns the value of `--root` (empty if absent) and the command name."""
     root = ""
     position = 0
     while position < len(words):
@@ -41,7 +41,7 @@ def _root_and_command(words: Sequence[str]) -> tuple[str, str]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Entry point of `orch-runtime`."""
+    """Runs `orch-runtime` and returns its exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
     root, command = _root_and_command(words)
     if command in _KEEPER_COMMANDS or (root and os.path.exists(f"{root}/{_KEEPER_SOCKET}")):
@@ -63,7 +63,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run() -> None:
-    """Run `main` and end at once: there is nothing to tidy up, and engines wait for the end."""
+    """Runs `main` and exits without interpreter clean-up, which would only delay the calling engine."""
     gc.set_threshold(_GARBAGE_AFTER)
     code = main()
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""Starting the keeper as a daemon, for the agent and the command line."""
+"""Starts the keeper as a daemon on behalf of the agent or the command line."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def keeper_argv(
     wards_on_demand: Mapping[str, Sequence[str]] | None = None,
     pool_size: int = DEFAULT_POOL_SIZE,
 ) -> list[str]:
-    """Return the command that runs a keeper in the foreground; wards are argument vectors by name."""
+    """Returns the command that runs a keeper in the foreground. Managed processes are given as argv by name."""
     argv = [sys.executable, "-I", "-m", "orch_runtime.keeper", "--root", root, "--cgroup-parent", cgroup_parent]
     argv += ["--pool", str(pool_size)]
     for name, command in (wards or {}).items():
@@ -42,7 +42,7 @@ def keeper_argv(
 
 
 def answers(root: str) -> bool:
-    """Tell whether somebody accepts connections on the runtime's socket."""
+    """Returns whether the runtime's socket accepts connections."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
         probe.settimeout(1.0)
         try:
@@ -53,7 +53,10 @@ def answers(root: str) -> bool:
 
 
 def keeper_runs(root: str) -> bool:
-    """Tell whether a keeper holds the lock of root; its supervisor may outlive it by a moment, and still answer."""
+    """Returns whether a keeper holds the lock in `root`.
+
+    The socket is not proof of that, because a supervisor can briefly outlive its keeper.
+    """
     try:
         fd = os.open(f"{root}/keeper.lock", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -68,7 +71,7 @@ def keeper_runs(root: str) -> bool:
 
 
 def _daemonise(argv: list[str], log_path: str) -> None:
-    """Fork twice and execute argv in a session of its own, with nothing of ours but its log."""
+    """Double-forks and executes `argv` in a new session, with only its log open."""
     child = os.fork()
     if child:
         os.waitpid(child, 0)
@@ -90,14 +93,14 @@ def _daemonise(argv: list[str], log_path: str) -> None:
 
 
 def _renew_supervisor(root: str, deadline: float) -> None:
-    """End a supervisor that was started before the last upgrade; its keeper starts the next at once."""
+    """Stops a supervisor that predates the last upgrade and waits for the keeper to start a new one."""
     old = _version(root)
     if old is None or old.get("code") == code_version():
         return
     os.kill(int(old["pid"]), signal.SIGTERM)
     while (new := _version(root)) is None or new["pid"] == old["pid"]:
         if time.monotonic() > deadline:
-            raise Unavailable(f"the runtime was to start anew, with newer code, and did not: see {log_location(root)}")
+            raise Unavailable(f"the runtime did not restart after the upgrade; see {log_location(root)}")
         time.sleep(0.005)
 
 
@@ -131,13 +134,13 @@ def ensure_keeper(
     launch_prefix: Sequence[str] = (),
     timeout_s: float = 60.0,
 ) -> None:
-    """Start the keeper of `root` unless it runs, and return when its supervisor accepts connections.
+    """Starts a keeper for `root` if none is running, and waits until its supervisor accepts connections.
 
-    A supervisor that runs older code than this is replaced by one that takes over its containers.
-    `launch_prefix` goes before the command that starts the keeper.
+    A supervisor that runs outdated code is replaced, and the new one adopts its containers. `launch_prefix` is
+    prepended to the command that starts the keeper.
 
     Raises:
-        Unavailable: it does not answer in time; its log says why.
+        Unavailable: The runtime did not respond within `timeout_s` seconds.
     """
     deadline = time.monotonic() + timeout_s
     _stop_incompatible_keeper(root, deadline)
@@ -147,13 +150,13 @@ def ensure_keeper(
     os.makedirs(root, 0o700, exist_ok=True)
     log_path = f"{root}/keeper.log"
     command = keeper_argv(root, cgroup_parent, wards=wards, wards_on_demand=wards_on_demand, pool_size=pool_size)
-    # By a process of its own: forking the caller is not safe, as gRPC's threads may hold locks at that moment.
+    # Daemonise from a fresh process. Forking the caller is unsafe because gRPC threads may hold locks.
     launcher = [*launch_prefix, sys.executable, "-I", "-m", "orch_runtime.daemon", log_path, *command]
     subprocess.run(launcher, check=True, timeout=timeout_s, stdin=subprocess.DEVNULL)
     while not (keeper_runs(root) and answers(root)):
         if time.monotonic() > deadline:
             raise Unavailable(
-                f"the runtime did not answer within {timeout_s:g} s of starting its keeper: see {log_location(root)}"
+                f"the runtime did not respond within {timeout_s:g} s of starting its keeper; see {log_location(root)}"
             )
         time.sleep(0.005)
 

@@ -1,15 +1,7 @@
-"""Errors of the runtime.
+"""The runtime's exceptions.
 
-RuntimeFailure                 anything below; `kind` is its name on the wire
-  InvalidConfig                an OCI config or a plan is wrong; carries the JSON path (raised before anything changed)
-  NotFound                     no container of that id
-  AlreadyExists                the id is in use by a container with another plan
-  WrongState                   the container is not in a state that allows the request
-  StartFailed                  the container could not be set up or its program not executed; carries exit_code 126/127
-  Refused                      the supervisor refuses for now (limits, shutting down, containers still running)
-  ProtocolFailure              a message is malformed or too large
-  Unavailable                  no keeper or supervisor answers
-  Internal                     a defect of the runtime itself
+All derive from RuntimeFailure, and `kind` identifies them on the wire. Failed system calls raise
+`orch_kernel.KernelError`, which crosses the socket in the same way.
 """
 
 from __future__ import annotations
@@ -18,17 +10,17 @@ from orch_kernel import KernelError
 
 
 class RuntimeFailure(Exception):
-    """Base of every error this package raises on purpose."""
+    """The base class of the runtime's errors."""
 
     kind = "internal"
 
     def details(self) -> dict[str, object]:
-        """Return the fields that travel beside kind and message."""
+        """Returns the fields that are sent along with the kind and message."""
         return {}
 
 
 class InvalidConfig(RuntimeFailure):
-    """An OCI config, a bundle or a plan is not acceptable; `path` names the place (`process.user.uid`)."""
+    """An invalid OCI config, bundle or plan. `path` is the JSON path of the field, such as `process.user.uid`."""
 
     kind = "invalid_config"
 
@@ -42,13 +34,13 @@ class InvalidConfig(RuntimeFailure):
 
 
 class ContainerNotFound(RuntimeFailure):
-    """No container of that id is known."""
+    """No container has the given ID."""
 
     kind = "not_found"
 
 
 class ContainerExists(RuntimeFailure):
-    """The id belongs to a container made from another plan."""
+    """The ID is in use by a container with a different plan."""
 
     kind = "already_exists"
 
@@ -60,7 +52,7 @@ class WrongState(RuntimeFailure):
 
 
 class StartFailed(RuntimeFailure):
-    """The container did not come to run its program; nothing of it is left."""
+    """The container failed before its program started, and has been cleaned up."""
 
     kind = "start_failed"
 
@@ -69,30 +61,30 @@ class StartFailed(RuntimeFailure):
         self.exit_code = exit_code
 
     def details(self) -> dict[str, object]:
-        """Return the exit code a shell would give: 127 not found, 126 anything else."""
+        """Returns the exit code by shell convention: 127 if the program was not found, otherwise 126."""
         return {"exit_code": self.exit_code}
 
 
 class SupervisorRefused(RuntimeFailure):
-    """The supervisor refuses the request at this time."""
+    """The request cannot be served now, for example because of a limit or a shutdown."""
 
     kind = "refused"
 
 
 class ProtocolFailure(RuntimeFailure):
-    """A message cannot be understood or is larger than allowed."""
+    """A message is malformed or too large."""
 
     kind = "protocol"
 
 
 class Unavailable(RuntimeFailure):
-    """Nobody answers on the runtime's socket."""
+    """The runtime cannot be reached."""
 
     kind = "unavailable"
 
 
 class InternalRuntimeError(RuntimeFailure):
-    """A defect of the runtime; the supervisor's log has the traceback."""
+    """A bug in the runtime. The supervisor's log has the details."""
 
     kind = "internal"
 

@@ -1,4 +1,4 @@
-"""Maps of users and groups: of a container's user namespace, and of single mounts."""
+"""UID and GID mappings for user namespaces and idmapped mounts."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def read_id_maps(reader: ConfigReader, key: str) -> tuple[IdMap, ...]:
 
 
 def outside_id(maps: tuple[IdMap, ...], inside: int) -> int:
-    """Return the id outside of a user namespace that stands for one inside.
+    """Translates an ID inside a user namespace to the corresponding ID outside.
 
     Raises:
-        SupervisorRefused: none does.
+        SupervisorRefused: The ID is not mapped.
     """
     for entry in maps:
         if 0 <= inside - entry.inside < entry.size:
@@ -51,9 +51,9 @@ def outside_id(maps: tuple[IdMap, ...], inside: int) -> int:
 
 
 def default_maps(file: str) -> tuple[IdMap, ...]:
-    """Return the map ("uid_map", "gid_map") of a user namespace whose config has none.
+    """Returns the default `uid_map` or `gid_map` for a user namespace whose config has none.
 
-    Root's is the one that holds here, with every id as it is; another user is alone in its namespace, as root.
+    Root gets an identity mapping of all available IDs. Any other user gets a single mapping of their own ID to root.
     """
     if os.geteuid() != 0:
         return (IdMap(0, os.geteuid() if file == "uid_map" else os.getegid(), 1),)
@@ -78,7 +78,7 @@ def _is_own(maps: tuple[IdMap, ...], own: int) -> bool:
 
 
 def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
-    """Have a map written by newuidmap(1) or newgidmap(1), which may give the ids of /etc/subuid to their user."""
+    """Writes a map with newuidmap(1) or newgidmap(1), which let users map their subordinate IDs."""
     words = [program, str(pid)]
     for entry in maps:
         words += [str(entry.inside), str(entry.outside), str(entry.size)]
@@ -88,7 +88,7 @@ def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
     except OSError as error:
         os.close(reader)
         raise SupervisorRefused(
-            f"{program}: {error.strerror}: a user other than root needs it to map more than itself; install uidmap"
+            f"{program}: {error.strerror}: non-root users need it to map additional IDs; install uidmap"
         ) from error
     finally:
         os.close(writer)
@@ -97,16 +97,16 @@ def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
     _, status = os.waitpid(child, 0)
     if status:
         raise SupervisorRefused(
-            f"{said or program + ' failed'}: see that the ids are this user's in /etc/subuid and /etc/subgid"
+            f"{said or program + ' failed'}; check that /etc/subuid and /etc/subgid assign these IDs to this user"
         )
 
 
 def write_maps(pid: int, uid_maps: tuple[IdMap, ...], gid_maps: tuple[IdMap, ...]) -> None:
-    """Write the maps of a process's new user namespace.
+    """Writes the ID maps of a process's new user namespace.
 
     Raises:
-        KernelError: the kernel refuses them.
-        SupervisorRefused: an ordinary user's helpers refuse them, or are missing.
+        KernelError: The kernel rejected a map.
+        SupervisorRefused: newuidmap or newgidmap failed or is not installed.
     """
     for file, program, maps, own in (
         ("uid_map", "newuidmap", uid_maps, os.geteuid()),
@@ -121,7 +121,7 @@ def write_maps(pid: int, uid_maps: tuple[IdMap, ...], gid_maps: tuple[IdMap, ...
 
 
 def open_mapped_namespace(uid_maps: tuple[IdMap, ...], gid_maps: tuple[IdMap, ...]) -> int:
-    """Return a descriptor of a user namespace that does nothing but hold these maps, for an idmapped mount."""
+    """Creates an empty user namespace with these maps and returns its descriptor."""
     waiting, done = os.pipe()
     pid, pidfd = kernel.clone3(kernel.CLONE_NEWUSER)
     if pid == 0:

@@ -1,11 +1,13 @@
-"""The keeper: parent of every container, store of descriptors, and the one that must not die.
+"""The keeper: a minimal, long-lived process that is the parent of every container.
 
-It does three things. It starts its wards (the supervisor, and any given with --ward) and starts them again when they
-die; those given with --ward-on-demand from when a ward sends `start` until one sends `rest`. It keeps
-descriptors for them (`fdstore`). And it writes each exit to ROOT/exits.journal, as "pid starttime status unix_ms"
-with status >= 0 for
-an exit code and -N for signal N, before it reaps: so an exit code is in the journal, or still to be had from the
-kernel.
+It has three jobs:
+
+- It runs the managed processes and restarts them when they exit. These are the supervisor and any given with `--ward`.
+  One given with `--ward-on-demand` runs only between a `start` and a `rest` message.
+- It stores file descriptors for them (`orch_kernel.fdstore`).
+- It appends every other child's exit to ROOT/exits.journal as "pid starttime status unix_ms", where status is the exit
+  code or -N for signal N. It writes the entry before reaping the child, so the status is always either in the journal
+  or still held by the kernel.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ from orch_runtime.log import ERROR, INFO, WARNING, log
 
 SUPERVISOR = "supervisor"
 JOURNAL = "exits.journal"
-# Consumed journals are emptied beyond the first size; beyond the second the older half goes, read or not.
+# A fully consumed journal is emptied once it reaches the first size. Above the second, the older half is discarded even
+# if it has not been read.
 JOURNAL_EMPTY_BYTES = 64 << 10
 JOURNAL_MAX_BYTES = 4 << 20
 JOURNAL_ROOM_BYTES = 2 * JOURNAL_EMPTY_BYTES
@@ -37,7 +40,7 @@ MAX_STORED = 16384
 
 
 class Ward:
-    """A child that is to run, always or while it is `wanted`, with what it stored."""
+    """A child process that the keeper keeps running while it is enabled, and its stored descriptors."""
 
     def __init__(self, name: str, argv: list[str], *, wanted: bool = True) -> None:
         self.name = name
@@ -53,7 +56,7 @@ class Ward:
 
 
 class Keeper:
-    """State and loop of the keeper."""
+    """The keeper's state and event loop."""
 
     def __init__(self, root: str, wards: list[Ward]) -> None:
         self.root = root
@@ -61,7 +64,7 @@ class Keeper:
         self.stopping = False
         self.journal_path = f"{root}/{JOURNAL}"
         self.journal = open_journal(self.journal_path)
-        # Whether an exit waits, unreaped, for room in the journal.
+        # Whether an exited child remains unreaped because the journal cannot be written.
         self.is_full = False
         self.wakeup, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -75,7 +78,7 @@ class Keeper:
         self.stopping = True
 
     def run(self) -> None:
-        """Serve until told to stop."""
+        """Runs until SIGTERM or a shutdown request."""
         while not self.stopping:
             now = time.monotonic()
             waits = [ward.start_at - now for ward in self.wards if ward.wanted and not ward.pid]
@@ -105,7 +108,7 @@ class Keeper:
         theirs.close()
         ours.setblocking(False)
         ward.pid, ward.channel, ward.started_at = pid, ours, time.monotonic()
-        # What is stored goes out as the ward reads it: the socket's buffer may be smaller than the store.
+        # Send stored descriptors as the socket becomes writable, because they may not all fit in its buffer.
         ward.outbox = [*ward.stored, None]
         self.poller.register(ours.fileno(), select.EPOLLIN | select.EPOLLOUT)
 
@@ -144,14 +147,14 @@ class Keeper:
         self.poller.modify(channel.fileno(), wanted)
 
     def _hear(self, ward: Ward) -> bool:
-        """Obey all that a ward has said; False when it will say no more."""
+        """Handles all pending messages from a managed process. Returns False at end of file."""
         channel = ward.channel
         assert channel is not None
         while True:
             try:
                 message, descriptors = fdstore.receive(channel, socket.MSG_DONTWAIT)
             except ConnectionResetError:
-                # It ended without reading all we sent. The kernel tells that once, before what it had to say.
+                # The peer exited with unread data. The kernel reports this once, ahead of the queued messages.
                 continue
             except BlockingIOError:
                 return True
@@ -160,7 +163,7 @@ class Keeper:
             self._obey(ward, message, descriptors)
 
     def _part(self, ward: Ward) -> None:
-        """Take what a dead ward stored in its last moment, and close its channel."""
+        """Handles the last messages of a process that has exited, then closes its channel."""
         if ward.channel is not None:
             self._hear(ward)
             self.poller.unregister(ward.channel.fileno())
@@ -181,7 +184,7 @@ class Keeper:
                 os.close(fd)
         elif operation in ("start", "rest"):
             for other in self.wards:
-                # A ward that is to rest ends by itself, when it has nothing left to do.
+                # A disabled process is not killed. It exits by itself when it has finished its work.
                 other.wanted = operation == "start" if other.name == name else other.wanted
         elif ward.name == SUPERVISOR and operation == "consumed":
             size = os.fstat(self.journal).st_size
@@ -191,7 +194,7 @@ class Keeper:
             self.stopping = True
 
     def _collect(self) -> None:
-        """Journal, then reap, every child that has ended; then wake the supervisor."""
+        """Journals and then reaps every exited child, and notifies the supervisor."""
         for ward in self.wards:
             ended = os.waitid(os.P_PID, ward.pid, os.WEXITED | os.WNOHANG) if ward.pid else None
             if ended is not None:
@@ -204,16 +207,16 @@ class Keeper:
             except ChildProcessError:
                 break
             if ended is None or any(ward.pid == ended.si_pid for ward in self.wards):
-                break  # a ward that has ended since is for the next round, to which its signal leads
+                break  # a managed process has just exited; its SIGCHLD triggers another round
             status = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
             line = f"{ended.si_pid} {start_time(ended.si_pid)} {status} {time.time_ns() // 1_000_000}\n"
             try:
                 append(self.journal, line.encode())
             except OSError as error:
-                # The kernel keeps it until there is room.
+                # Leave the zombie unreaped, so that the kernel keeps its status until the write succeeds.
                 self.is_full = True
                 if not was_full:
-                    say(f"exits wait to be journaled: {self.journal_path}: {error.strerror}; make room there", ERROR)
+                    say(f"cannot write exits to {self.journal_path}: {error.strerror}; free some disk space", ERROR)
                 break
             os.waitpid(ended.si_pid, 0)
             journaled = True
@@ -227,17 +230,18 @@ class Keeper:
                 try:
                     fdstore.send(ward.channel, {"op": "exits"}, flags=socket.MSG_DONTWAIT)
                 except OSError:
-                    # Full: it has wake-ups waiting already. Gone: the next one reads the journal first.
+                    # If the socket is full, notifications are already pending. If the supervisor is dead, its successor
+                    # reads the journal at start-up.
                     continue
 
     def _bound_journal(self) -> None:
         if os.fstat(self.journal).st_size > JOURNAL_MAX_BYTES:
             with open(self.journal_path, "rb") as file:
                 self._renew_journal(file.read()[JOURNAL_MAX_BYTES // 2 :].partition(b"\n")[2])
-            say("exit journal was not consumed and has been halved: exit codes may be lost", ERROR)
+            say("discarded the older half of the unread exit journal; exit codes may be lost", ERROR)
 
     def _renew_journal(self, content: bytes) -> None:
-        """Begin a new file (a new inode tells the reader so) with the given content, if there is room for one."""
+        """Replaces the journal with a new file, if disk space allows. The reader detects this by the new inode."""
         path = f"{self.journal_path}.new"
         try:
             fd = open_journal(path, os.O_TRUNC)
@@ -248,7 +252,7 @@ class Keeper:
                 os.close(fd)
                 raise
         except OSError as error:
-            say(f"the exit journal stays as it is: {error}")
+            say(f"cannot rotate the exit journal: {error}")
             return
         os.close(self.journal)
         self.journal = fd
@@ -260,8 +264,8 @@ class Keeper:
         if now - ward.started_at >= BACKOFF_RESET_S:
             ward.delay_s = 0.0
         ward.start_at = now + ward.delay_s
-        then = f"starting it again in {ward.delay_s:.2f} s" if ward.wanted else "it is not wanted now"
-        say(f"ward {ward.name} ended (status {status}); {then}", INFO if status in (0, signal.SIGTERM) else ERROR)
+        then = f"restarting in {ward.delay_s:.2f} s" if ward.wanted else "it is disabled"
+        say(f"process {ward.name} exited (status {status}); {then}", INFO if status in (0, signal.SIGTERM) else ERROR)
         ward.delay_s = min(max(ward.delay_s * 2, BACKOFF_FIRST_S), BACKOFF_LAST_S)
 
     def _stop_wards(self) -> None:
@@ -281,17 +285,17 @@ class Keeper:
 
 
 def open_journal(path: str, flags: int = 0) -> int:
-    """Open a journal with room set aside, so that exits are told on a full disk too, for some thousand times."""
+    """Opens a journal and preallocates space, so that a few thousand exits can be recorded on a full disk."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | flags, 0o600)
     process.set_room_aside(fd, JOURNAL_ROOM_BYTES)
     return fd
 
 
 def append(fd: int, data: bytes) -> None:
-    """Write all of the data, or nothing.
+    """Appends all of the data or none of it.
 
     Raises:
-        OSError: there is no room for it.
+        OSError: The write failed, usually because the disk is full.
     """
     written = os.write(fd, data)
     if written < len(data):
@@ -300,12 +304,10 @@ def append(fd: int, data: bytes) -> None:
 
 
 def sealed_program(path: str) -> str:
-    """Return a path that executes `path` through a read-only mount of its own.
+    """Returns a path that executes `path` through a detached read-only mount.
 
-    A process of a container that got hold of /proc/PID/exe of a process entering it could otherwise write to the
-    host's interpreter.
-    The mount is detached: nothing of it appears in the mount table. Where the kernel cannot do it the path itself is
-    returned.
+    Otherwise a container could overwrite the host's interpreter through /proc/PID/exe of a process that enters it. The
+    mount does not appear in the mount table. If it cannot be created, `path` is returned unchanged.
     """
     try:
         tree = mounts.open_tree(mounts.AT_FDCWD, os.path.realpath(path), mounts.OPEN_TREE_CLONE)
@@ -317,7 +319,10 @@ def sealed_program(path: str) -> str:
 
 
 def start_time(pid: int) -> int:
-    """Return field 22 of /proc/PID/stat, which with the pid names a process for good; 0 if it is gone."""
+    """Returns the start time of a process (field 22 of /proc/PID/stat), or 0 if it does not exist.
+
+    The PID and start time together identify a process even if the PID is reused.
+    """
     try:
         fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -331,10 +336,10 @@ def start_time(pid: int) -> int:
 
 
 class Complaints(io.TextIOBase):
-    """Standard error for processes that must outlive a full disk: what cannot be written is left out."""
+    """A standard error stream that ignores write errors, for processes that must survive a full disk."""
 
     def write(self, text: str) -> int:
-        """Write at once."""
+        """Writes the text without buffering."""
         try:
             os.write(2, text.encode(errors="replace"))
         except OSError:
@@ -384,7 +389,7 @@ def main(arguments: list[str]) -> int:
         return 0
     os.ftruncate(lock, 0)
     os.write(lock, f"{os.getpid()}\n".encode())
-    # Some descriptors for each container, here and in the wards, which inherit this.
+    # Each container needs several descriptors, here and in the managed processes, which inherit the limit.
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     argv = [sys.executable, "-I", "-m", "orch_runtime.supervisor.main", *supervisor]

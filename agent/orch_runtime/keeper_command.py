@@ -1,6 +1,7 @@
-"""`orch-runtime` against a running keeper, and the keeper itself.
+"""The `orch-runtime` commands that start a keeper or talk to a running one.
 
-Exit codes: 0 done, 1 failed, 2 wrong usage; `run` in the foreground and `exec` end with the program's code.
+The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` and a foreground `run` return the program's
+exit code.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def _bundle_plan(arguments: argparse.Namespace) -> Plan:
             str(path), f"{error.strerror}; --bundle must name a folder with config.json and a rootfs"
         ) from error
     except ValueError as error:
-        raise InvalidConfig(str(path), f"is not JSON: {error}") from error
+        raise InvalidConfig(str(path), f"is not valid JSON: {error}") from error
     root = config.get("root", {}).get("path", "rootfs") if isinstance(config, dict) else "rootfs"
     return compile_config(
         config,
@@ -177,23 +178,23 @@ def _parser() -> argparse.ArgumentParser:
 
     keeper = add("keeper", None, "run the keeper and its supervisor in the foreground", container=False)
     keeper.add_argument("--cgroup-parent", default=DEFAULT_CGROUP_PARENT)
-    keeper.add_argument("--pool", type=int, default=DEFAULT_POOL_SIZE, help="children made ahead of need")
+    keeper.add_argument("--pool", type=int, default=DEFAULT_POOL_SIZE, help="number of pre-forked children")
     for name, call, text in (
-        ("create", _create, "set a container up to the point before its program is executed"),
-        ("run", _run, "create and start a container, and wait for its end unless detached"),
+        ("create", _create, "create a container without starting its program"),
+        ("run", _run, "create and start a container, and wait for it to exit unless detached"),
     ):
         sub = add(name, call, text)
-        sub.add_argument("--bundle", "-b", default=".", help="folder with config.json (default: here)")
+        sub.add_argument("--bundle", "-b", default=".", help="directory that contains config.json (default: .)")
         sub.add_argument("--pid-file")
-        sub.add_argument("--init", action="store_true", help="put a reaping process in front as pid 1")
+        sub.add_argument("--init", action="store_true", help="run an init process as PID 1 that reaps zombies")
         if name == "run":
             sub.add_argument("--detach", "-d", action="store_true")
-    add("start", _start, "execute the program of a created container")
-    add("state", _state, "show a container as the OCI specification has it")
+    add("start", _start, "start a created container")
+    add("state", _state, "print the OCI state of a container")
     kill = add("kill", _kill, "send a signal")
     kill.add_argument("signal", nargs="?", default="TERM")
-    kill.add_argument("--all", "-a", action="store_true", help="to every process of the container")
-    add("delete", _delete, "forget a container that has exited").add_argument("--force", "-f", action="store_true")
+    kill.add_argument("--all", "-a", action="store_true", help="signal all processes in the container")
+    add("delete", _delete, "delete an exited container").add_argument("--force", "-f", action="store_true")
     execute = add("exec", _exec, "run a command in a container")
     execute.add_argument("--user", "-u", default="")
     execute.add_argument("--cwd", default="")
@@ -203,11 +204,11 @@ def _parser() -> argparse.ArgumentParser:
     add("list", _list, "list containers", container=False).add_argument(
         "--format", choices=("table", "json"), default="table"
     )
-    add("stats", _stats, "show usage as JSON", container=False).add_argument("ids", nargs="*")
-    add("pause", _pause, "freeze a container")
-    add("resume", _resume, "thaw a container")
-    add("version", _version, "show version and counters of the supervisor", container=False)
-    stop = add("shutdown", _shutdown, "stop keeper and supervisor", container=False)
+    add("stats", _stats, "print resource usage as JSON", container=False).add_argument("ids", nargs="*")
+    add("pause", _pause, "pause a container")
+    add("resume", _resume, "resume a paused container")
+    add("version", _version, "print the supervisor's version and counters", container=False)
+    stop = add("shutdown", _shutdown, "stop the keeper and the supervisor", container=False)
     stop.add_argument("--force", "-f", action="store_true", help="kill the containers first")
     return parser
 

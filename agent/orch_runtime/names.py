@@ -1,4 +1,4 @@
-"""Words and bounds of the protocol, apart from `protocol` so that the supervisor loads no dataclasses."""
+"""Protocol constants. They are separate from `protocol` so that the supervisor does not import dataclasses."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The plan: what a container is, flat, resolved and JSON-serialisable.
+"""The plan: a flat, fully resolved, JSON-serialisable description of a container.
 
-`orch_runtime.config` makes plans from OCI configs; the supervisor and its children carry them out without judging them
-again. Masks, flags and numbers are already the kernel's; nothing is left to look up, except users given by name, which
-only the container's own /etc/passwd can answer.
+`orch_runtime.config` compiles OCI configs into plans. The supervisor and its children execute them without validating
+them again. Masks, flags and numbers are already in the kernel's format. Only user and group names remain to be
+resolved, because that needs the container's own /etc/passwd and /etc/group.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, NotRequired, TypedDict
 
 @dataclass(frozen=True)
 class OverlayRootfs:
-    """A root file system of read-only layers (`lower`, top first) below a writable `upper`; `work` is for overlayfs."""
+    """An overlayfs root with read-only `lower` layers (topmost first), a writable `upper` and a `work` directory."""
 
     lower: tuple[str, ...]
     upper: str
@@ -22,16 +22,16 @@ class OverlayRootfs:
 
 @dataclass(frozen=True)
 class BindRootfs:
-    """A folder that is the root file system as it is."""
+    """A directory that is used directly as the root file system."""
 
     path: str
 
 
 @dataclass(frozen=True)
 class LogOptions:
-    """Where a container's output goes, in Docker's json-file format, and how far it may grow.
+    """The location and size limits of a container's log, which uses Docker's json-file format.
 
-    `max_bytes` bounds one file; `max_files` counts the current one too (`path`, `path.1`, ...).
+    `max_bytes` applies to each file. `max_files` includes the current file (`path`, `path.1`, ...).
     """
 
     path: str
@@ -40,7 +40,7 @@ class LogOptions:
 
 
 class RootfsPlan(TypedDict):
-    """`kind` overlay: lower, upper, work; bind: path."""
+    """A root file system. Kind `overlay` uses `lower`, `upper` and `work`. Kind `bind` uses `path`."""
 
     kind: str
     lower: list[str]
@@ -51,10 +51,13 @@ class RootfsPlan(TypedDict):
 
 
 class MountPlan(TypedDict):
-    """One mount. `kind` bind uses source and recursive; others are file system types with mount(2) flags and data.
+    """A mount.
 
-    `subpath` is what of a bind's source is mounted: its links are resolved as if the source were /. Plans of older
-    versions lack it, as well as `no_symlinks` (refuse links in the source) and `hidden` (paths to mask in the bind).
+    Kind `bind` uses `source` and `recursive`. Any other kind is a file system type with mount(2) `flags` and `data`.
+
+    For bind mounts, `subpath` selects a path within the source and resolves symlinks as if the source were `/`,
+    `no_symlinks` rejects symlinks in the source, and `hidden` lists paths to mask. Plans from older versions lack these
+    three keys.
     """
 
     kind: str
@@ -74,9 +77,9 @@ class MountPlan(TypedDict):
 
 
 class StagePlan(TypedDict):
-    """A tree of kernel file systems that does not depend on the container's rootfs, so that it can be made ahead.
+    """A tree of kernel file systems that is independent of the rootfs and can be mounted in advance.
 
-    `target` is where its root goes (/proc, /dev, /sys/fs/cgroup); the rest is relative to it.
+    `target` is its mount point in the container: /proc, /dev or /sys/fs/cgroup.
     """
 
     target: str
@@ -97,7 +100,7 @@ class UserPlan(TypedDict):
 
 
 class CapabilityPlan(TypedDict):
-    """The five sets as masks."""
+    """The five capability sets as bit masks."""
 
     bounding: int
     effective: int
@@ -107,14 +110,14 @@ class CapabilityPlan(TypedDict):
 
 
 class FilterPlan(TypedDict):
-    """A filter of system calls: instructions for the kernel in base64, and flags of seccomp(2)."""
+    """A seccomp filter: a base64-encoded BPF program and the flags for seccomp(2)."""
 
     program: str
     flags: int
 
 
 class IdRange(TypedDict):
-    """The host's user and group ids that a user namespace maps its ids 0 to `size` - 1 to."""
+    """The range of host UIDs and GIDs to which a user namespace maps its IDs 0 to `size` - 1."""
 
     first: int
     size: int
@@ -133,15 +136,16 @@ class ProcessPlan(TypedDict):
     seccomp: FilterPlan | None
     userns: NotRequired[IdRange]
     apparmor: NotRequired[str]
-    #: For commands that enter the container, which would otherwise inherit the supervisor's.
+    #: Applied to exec commands, which would otherwise inherit the supervisor's value.
     oom_score_adj: NotRequired[int]
 
 
 class LimitsPlan(TypedDict, total=False):
-    """Resource limits; an absent key means no limit of that kind.
+    """Resource limits. A missing key means no limit.
 
-    By `update` -1 lifts one, 0 those of shares and weight, "" those of `cpus` and `memory_nodes` ("0-3,7"), and a new
-    list takes the place of the old one in `block_devices`: [[major:minor, one of BLOCK_LIMITS, value], ...].
+    In an update, -1 removes a limit, 0 resets shares and weights, and "" resets `cpus` and `memory_nodes` (lists such
+    as "0-3,7"). `block_devices` is replaced as a whole. Its entries are [major:minor, kind, value], where kind is
+    weight, rbps, wbps, riops or wiops.
     """
 
     memory_bytes: int
@@ -159,7 +163,7 @@ class LimitsPlan(TypedDict, total=False):
 
 
 class LogPlan(TypedDict):
-    """LogOptions on the wire."""
+    """The wire format of LogOptions."""
 
     path: str
     max_bytes: int
@@ -167,11 +171,11 @@ class LogPlan(TypedDict):
 
 
 class Plan(TypedDict):
-    """Everything about one container.
+    """The complete description of a container.
 
-    `shared` names the namespaces (pid, ipc, uts, cgroup) that are the host's, `terminal` is [rows, columns] of its
-    terminal (0: the kernel's), `stdin` keeps its standard input open to those who attach. Plans of older versions lack
-    these.
+    `shared` lists the namespaces (pid, ipc, uts, cgroup) that are shared with the host. `terminal` is the terminal size
+    as [rows, columns], with 0 for the kernel's default. `stdin` keeps standard input open for attached clients. Plans
+    from older versions lack these three keys.
     """
 
     id: str

@@ -1,9 +1,10 @@
-"""The conversation on ROOT/runtime.sock: SOCK_SEQPACKET, one JSON message per packet.
+"""The supervisor protocol on ROOT/runtime.sock: SOCK_SEQPACKET with one JSON message per packet.
 
-Request {"seq":N,"op":OP,...} is answered by {"seq":N,"ok":{...}} or {"seq":N,"error":{"kind":K,"message":M,...}};
-answers may come
-in another order. After `subscribe`, {"event":"exit"|"oom",...} arrives unasked. Events are hints: who reconnects
-lists again.
+A request is {"seq":N,"op":OP,...}. Its response is {"seq":N,"ok":{...}} or
+{"seq":N,"error":{"kind":K,"message":M,...}}. Responses may arrive out of order.
+
+After `subscribe`, the supervisor also sends {"event":"exit"|"oom",...}. Events are not replayed, so a client must list
+the containers after reconnecting.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ from orch_runtime.names import (
 
 @dataclass(frozen=True)
 class ContainerState:
-    """What the supervisor knows of a container. Times are Unix milliseconds, 0 before they happen.
+    """The state of a container. Times are Unix milliseconds, or 0 if the event has not happened.
 
-    `exit_code` follows the shells: 128 + N after signal N. `exit_known` is False if the code was lost with a keeper.
+    `exit_code` is 128 + N after signal N, as in a shell. `exit_known` is False if the code was lost when a keeper died.
     """
 
     id: str
@@ -73,7 +74,7 @@ class ContainerState:
 
 @dataclass(frozen=True)
 class ExecResult:
-    """How a command inside a container ended; `output` is stdout and stderr interleaved, cut at the limit asked for."""
+    """The result of an exec. `output` interleaves stdout and stderr, truncated to the requested limit."""
 
     exit_code: int
     output: str
@@ -98,7 +99,7 @@ class NetworkStats:
 
 @dataclass(frozen=True)
 class ContainerStats:
-    """Usage of one container. A limit of 0 means none."""
+    """The resource usage of a container. A limit of 0 means unlimited."""
 
     id: str
     started_at_unix_ms: int = 0
@@ -124,7 +125,7 @@ class ContainerStats:
 
 @dataclass(frozen=True)
 class ExitEvent:
-    """A container's first process ended."""
+    """A container's init process exited."""
 
     id: str
     code: int
@@ -135,7 +136,7 @@ class ExitEvent:
 
 @dataclass(frozen=True)
 class OomEvent:
-    """The kernel ran a container out of memory; its first process may live on."""
+    """A container ran out of memory. Its init process may still be running."""
 
     id: str
 
@@ -144,29 +145,29 @@ _Value = TypeVar("_Value")
 
 
 def _build(kind: type[_Value], values: Mapping[str, Any]) -> _Value:
-    """Make a dataclass of the keys it knows: a newer supervisor may send more."""
+    """Builds a dataclass, ignoring unknown keys that a newer supervisor may send."""
     known = {entry.name for entry in fields(kind)}  # type: ignore[arg-type]
     return kind(**{key: value for key, value in values.items() if key in known})
 
 
 def parse_state(values: Mapping[str, Any]) -> ContainerState:
-    """Read a container from an answer."""
+    """Parses a container state from a response."""
     return _build(ContainerState, values)
 
 
 def parse_exec(values: Mapping[str, Any]) -> ExecResult:
-    """Read the result of an exec."""
+    """Parses the result of an exec."""
     return _build(ExecResult, values)
 
 
 def parse_stats(values: Mapping[str, Any]) -> ContainerStats:
-    """Read the usage of one container."""
+    """Parses the resource usage of a container."""
     networks = tuple(_build(NetworkStats, entry) for entry in values.get("networks", ()))
     return _build(ContainerStats, {**values, "networks": networks})
 
 
 def parse_event(message: Mapping[str, Any]) -> ExitEvent | OomEvent | None:
-    """Read an unasked message; None for an event of a newer supervisor."""
+    """Parses an event. Returns None for an unknown event type."""
     if message.get("event") == EVENT_EXIT:
         return _build(ExitEvent, message)
     if message.get("event") == EVENT_OOM:
@@ -202,7 +203,7 @@ def decode(data: bytes) -> dict[str, Any]:
 
 
 def answer_of(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a successful answer carries, or raise the failure it reports."""
+    """Returns the result in a response, or raises the error that it reports."""
     error = message.get("error")
     if isinstance(error, dict):
         raise failure_of(error)
@@ -211,7 +212,7 @@ def answer_of(message: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def failure_of(error: Mapping[str, Any]) -> RuntimeFailure | KernelError:
-    """Rebuild the failure of an error answer."""
+    """Rebuilds the exception from an error response."""
     return from_wire(str(error.get("kind", "")), str(error.get("message", "")), dict(error))
 
 

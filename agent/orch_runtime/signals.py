@@ -1,4 +1,4 @@
-"""Signals by name, without the module `signal`, which makes an enum of them first."""
+"""Signal name parsing that avoids the `signal` module, whose enums are slow to import."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from orch_runtime.errors import InvalidConfig
 
 
 def signal_number(text: str) -> int:
-    """Return the number of a signal given as TERM, SIGTERM, 15 or RTMIN+1.
+    """Returns the number of a signal given as TERM, SIGTERM, 15 or RTMIN+1.
 
     Raises:
-        InvalidConfig: there is none of that name.
+        InvalidConfig: The signal does not exist.
     """
     name = text.upper().removeprefix("SIG")
     if text.isdecimal():
@@ -23,7 +23,7 @@ def signal_number(text: str) -> int:
     else:
         found = getattr(_signal, f"SIG{name}", None) if name.isalnum() else None
         if found is None:
-            raise InvalidConfig("signal", f"{text!r} is not a signal: give a name such as TERM or a number")
+            raise InvalidConfig("signal", f"{text!r} is not a signal; use a number or a name such as TERM")
         number = int(found)
     if not 0 <= number <= _signal.SIGRTMAX:
         raise InvalidConfig("signal", f"{number} is not a signal")

@@ -1,7 +1,6 @@
-"""Frozen value classes and JSON without `dataclasses`, `json` and what they load.
+"""Lightweight replacements for frozen dataclasses and the `json` module.
 
-The OCI command line is started anew for every container: these two modules alone would take as long to import as
-Python takes to start.
+The OCI command runs for every container, and importing `dataclasses` and `json` would double Python's start-up time.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ if TYPE_CHECKING:
 
     @dataclass_transform(frozen_default=True)
     def value(cls: type[_T]) -> type[_T]:
-        """Make a class with annotated fields a frozen value, as `dataclass(frozen=True)` would."""
+        """Turns a class with annotated fields into an immutable value type, like `dataclass(frozen=True)`."""
 
 else:
 
     def value(cls):
-        """Make a class with annotated fields a frozen value, as `dataclass(frozen=True)` would."""
+        """Turns a class with annotated fields into an immutable value type, like `dataclass(frozen=True)`."""
         names = tuple(cls.__annotations__)
         defaults = {name: vars(cls)[name] for name in names if name in vars(cls)}
 
@@ -32,7 +31,7 @@ else:
             vars(self).update({name: fields[name] for name in names})
 
         def refuse(self, name, _value):
-            raise AttributeError(f"{type(self).__name__}.{name} cannot be changed: it is a value")
+            raise AttributeError(f"{type(self).__name__}.{name} is read-only")
 
         cls.__init__ = initialise
         cls.__setattr__ = refuse
@@ -48,7 +47,7 @@ def replace(given: _T, **changes: Any) -> _T:
 
 
 class _Settings:
-    """What the scanner of `json` asks of its decoder (json.decoder.JSONDecoder)."""
+    """The attributes that the C scanner reads from a `json.JSONDecoder`."""
 
     strict = True
     object_hook = object_pairs_hook = array_hook = None
@@ -60,11 +59,11 @@ _SPACE = " \t\n\r"
 
 
 def read_json(text: str) -> Any:
-    """Return what a JSON text says.
+    """Parses a JSON document.
 
     Raises:
-        ValueError: it is not JSON; the message names the place.
-        RecursionError: it is nested too deeply.
+        ValueError: The text is not valid JSON.
+        RecursionError: The document is nested too deeply.
     """
     given = text.strip(_SPACE)
     try:
@@ -79,7 +78,7 @@ def read_json(text: str) -> Any:
 
 
 def write_json(document: object, indent: str = "") -> str:
-    """Return plain JSON data (with keys that are strings) as text, spread over lines with an `indent`."""
+    """Serialises plain data with string keys as JSON, pretty-printed if `indent` is given."""
     if isinstance(document, str):
         return _json.encode_basestring_ascii(document)
     if document is None or isinstance(document, bool):
@@ -93,7 +92,7 @@ def write_json(document: object, indent: str = "") -> str:
         pairs = (("", entry) for entry in document)
         opening, closing = "[", "]"
     else:
-        raise TypeError(f"{type(document).__name__} has no form in JSON")
+        raise TypeError(f"{type(document).__name__} is not JSON-serialisable")
     if not document:
         return opening + closing
     if not indent:

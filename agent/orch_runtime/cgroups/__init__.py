@@ -1,4 +1,4 @@
-"""Control groups: one interface; back ends for v1 controllers, pure v2, and where none may be made."""
+"""The cgroup interface and its back ends: v1, v2 and a fallback without cgroups."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_runtime.log import WARNING, log
 
 
 def read_cgroup_mounts() -> tuple[dict[str, str], str]:
-    """Return (v1 controller to mount point, cgroup2 mount point or "") from /proc/self/mountinfo."""
+    """Returns the v1 mount points by controller, and the cgroup2 mount point (empty if there is none)."""
     controllers: dict[str, str] = {}
     unified = ""
     with open("/proc/self/mountinfo", encoding="utf-8", errors="surrogateescape") as file:
@@ -29,12 +29,12 @@ def read_cgroup_mounts() -> tuple[dict[str, str], str]:
 
 
 def open_backend(parent: str) -> CgroupBackend:
-    """Return the back end for this host with `parent` ("/orch/node") made in every hierarchy it uses.
+    """Returns the back end for this host, after creating `parent` (such as /orch/node) in each hierarchy.
 
-    In a user namespace, where no group can be made, it is the one that does without.
+    In a user namespace where cgroups cannot be created, it falls back to NoCgroups.
 
     Raises:
-        SupervisorRefused: no usable hierarchy is mounted.
+        SupervisorRefused: No usable hierarchy is mounted.
     """
     try:
         return open_hierarchy(parent)
@@ -43,18 +43,18 @@ def open_backend(parent: str) -> CgroupBackend:
             raise
         from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- see open_hierarchy
 
-        log(WARNING, f"supervisor: containers have no control groups, and no limits: {error}")
+        log(WARNING, f"supervisor: containers run without cgroups or limits: {error}")
         return NoCgroups()
 
 
 def open_hierarchy(parent: str, more: tuple[str, ...] = ()) -> CgroupBackend:
-    """Return the back end of the version that this host has; `more` names further v1 controllers to use.
+    """Returns the back end for the host's cgroup version. `more` lists additional v1 controllers.
 
     Raises:
-        SupervisorRefused: no usable hierarchy is mounted.
-        KernelError, OSError: `parent` cannot be made.
+        SupervisorRefused: No usable hierarchy is mounted.
+        KernelError, OSError: `parent` cannot be created.
     """
-    # One of the two is needed, and the OCI command line waits for every module.
+    # Import only the back end that is needed, because every import slows down the OCI command.
     controllers, unified = read_cgroup_mounts()
     if "memory" in controllers or "pids" in controllers:
         from orch_runtime.cgroups.v1 import CgroupV1  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""New limits for a group whose processes run."""
+"""Updates the limits of a running container."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ _MIB = 1 << 20
 
 
 def change_limits(cgroups: CgroupBackend, name: str, limits: LimitsPlan) -> list[str]:
-    """Change the limits of a group; returns warnings.
+    """Changes a cgroup's limits and returns any warnings.
 
-    A memory limit below what the group holds is refused before anything changes: cgroup v2 would take it, and kill.
+    A memory limit below current usage is rejected up front, because cgroup v2 would accept it and invoke the OOM
+    killer.
 
     Raises:
-        SupervisorRefused: the processes hold more memory than they may.
+        SupervisorRefused: Memory usage exceeds the new limit.
     """
     wanted = limits.get("memory_bytes", -1)
     held = cgroups.memory_held(name) if wanted > 0 else 0
@@ -36,4 +37,4 @@ def change_limits(cgroups: CgroupBackend, name: str, limits: LimitsPlan) -> list
 
 
 def _too_little(held: int, wanted: int) -> SupervisorRefused:
-    return SupervisorRefused(f"it holds {held / _MIB:.0f} MiB of memory, and the new limit is {wanted / _MIB:.0f} MiB")
+    return SupervisorRefused(f"it uses {held / _MIB:.0f} MiB of memory, and the new limit is {wanted / _MIB:.0f} MiB")

@@ -1,7 +1,7 @@
-"""Rules about devices as a BPF program, which is how cgroup v2 has them (cgroup-v2.rst, "Device controller").
+"""Compiles device rules to a BPF program for cgroup v2 (cgroup-v2.rst, "Device controller").
 
-Rules are taken one after the other with the meaning that cgroup v1 gives them, so that a container may do the same on
-every host: a rule for all devices sets what holds by default and forgets the rest; others add or take away exceptions.
+Rules are applied in order with cgroup v1 semantics, so a container has the same access on every host. A rule for all
+devices sets the default and clears earlier rules. Any other rule adds or removes an exception.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _LOAD_WORD, _AND, _SHIFT_RIGHT, _MOVE, _COPY, _NOT_EQUAL, _NOT_EQUAL_REGISTER, _
     0x61, 0x54, 0x74, 0xB4, 0xBC, 0x56, 0x5E, 0x95,
 )  # fmt: skip
 _EQUAL = 0x16
-# Registers: 0 the answer, 1 the context, 2 the kind, 3 the access, 4 major, 5 minor, 6 for comparisons.
+# Registers: 0 result, 1 context, 2 device type, 3 requested access, 4 major, 5 minor, 6 scratch.
 _ANSWER, _CONTEXT, _KIND, _WANTED, _MAJOR, _MINOR, _SPARE = range(7)
 
 
@@ -30,9 +30,10 @@ def _instruction(code: int, target: int, source: int = 0, offset: int = 0, value
 
 
 def settle_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int], int]]:
-    """Return whether devices are allowed by default, and the exceptions: (kind, major, minor) to access; -1 is any.
+    """Reduces rules such as "allow c 1:3 rwm" to a default and its exceptions.
 
-    `rules` are lines such as "allow c 1:3 rwm" or "deny a *:* rwm".
+    Returns:
+        Whether access is allowed by default, and access masks by (type, major, minor), where -1 is a wildcard.
     """
     allowed = True
     exceptions: dict[tuple[str, int, int], int] = {}
@@ -54,12 +55,12 @@ def settle_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int],
 
 
 def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> bytes:
-    """Answer what this exception is about, else go on behind it."""
+    """Returns instructions that decide an access if it matches this exception, and otherwise fall through."""
     kind, major, minor = key
     steps: list[tuple[int, int, int, int]] = [(_NOT_EQUAL, _KIND, 0, _KINDS[kind])]
     if access != _ALL:
         steps += [(_COPY, _SPARE, _WANTED, 0), (_AND, _SPARE, 0, access)]
-        # An allowance has to cover all that is wanted; a ban holds when it covers some of it.
+        # An allow rule must cover all requested access bits. A deny rule applies if it covers any.
         steps.append((_EQUAL, _SPARE, 0, 0) if allowed else (_NOT_EQUAL_REGISTER, _SPARE, _WANTED, 0))
     steps += [
         (_NOT_EQUAL, register, 0, number) for register, number in ((_MAJOR, major), (_MINOR, minor)) if number != _ANY
@@ -74,7 +75,7 @@ def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> byte
 
 
 def assemble(rules: Sequence[str]) -> bytes:
-    """Return the program that answers 1 for what the rules allow and 0 for the rest."""
+    """Returns a program that yields 1 if the rules allow an access and 0 otherwise."""
     allowed, exceptions = settle_rules(rules)
     program = [
         _instruction(_LOAD_WORD, _KIND, _CONTEXT, 0),

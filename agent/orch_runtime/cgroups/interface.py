@@ -1,4 +1,4 @@
-"""What the supervisor asks of control groups, whichever version the host has."""
+"""The version-independent cgroup interface, and helpers for control files."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 def write_file(path: str, value: str) -> None:
-    """Write a control file in one system call.
+    """Writes a control file in one system call.
 
     Raises:
-        KernelError: naming the file and the value's fate.
+        KernelError: The write failed.
     """
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
@@ -30,7 +30,7 @@ def write_file(path: str, value: str) -> None:
 
 
 def read_file(path: str, otherwise: str = "") -> str:
-    """Read a control file; `otherwise` when it does not exist."""
+    """Reads a control file. Returns `otherwise` if it cannot be read."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -44,7 +44,7 @@ def read_file(path: str, otherwise: str = "") -> str:
 
 
 def read_number(path: str, otherwise: int = 0) -> int:
-    """Read a file holding one number; "max" is -1."""
+    """Reads a file that contains one number. Returns -1 for `max`."""
     text = read_file(path).strip()
     if text == "max":
         return -1
@@ -52,7 +52,7 @@ def read_number(path: str, otherwise: int = 0) -> int:
 
 
 def read_table(path: str) -> dict[str, int]:
-    """Read lines of "key number"."""
+    """Reads a file with one key and number per line."""
     table: dict[str, int] = {}
     for line in read_file(path).splitlines():
         key, _, value = line.partition(" ")
@@ -62,10 +62,10 @@ def read_table(path: str) -> dict[str, int]:
 
 
 def remove_tree(path: str) -> bool:
-    """Remove a group and the groups a container made below it; False while the kernel still holds one (EBUSY).
+    """Removes a cgroup and its descendants. Returns False if any of them is still busy.
 
     Raises:
-        KernelError: anything but "busy" or "not there".
+        KernelError: rmdir failed with an error other than EBUSY or ENOENT.
     """
     try:
         os.rmdir(path)
@@ -87,7 +87,7 @@ def remove_tree(path: str) -> bool:
 
 
 def list_groups(path: str) -> list[str]:
-    """Return the names of the groups right below path."""
+    """Returns the names of the child cgroups of `path`."""
     try:
         with os.scandir(path) as entries:
             return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
@@ -96,7 +96,7 @@ def list_groups(path: str) -> list[str]:
 
 
 def processes_below(folder: str) -> list[int]:
-    """Return the process ids of a group's folder and of those below it."""
+    """Returns the PIDs in a cgroup and its descendants."""
     found = [int(line) for line in read_file(f"{folder}/cgroup.procs").split()]
     for name in list_groups(folder):
         found += processes_below(f"{folder}/{name}")
@@ -104,96 +104,96 @@ def processes_below(folder: str) -> list[int]:
 
 
 class CgroupBackend(ABC):
-    """Groups by name below one parent. Methods raise KernelError unless they say otherwise."""
+    """A set of named cgroups under one parent. Methods raise KernelError on failure."""
 
     version = 0
     oom_events = 1  # EPOLLIN
-    #: Whether a container is unable to use device nodes of its own making that its rules deny.
+    #: Whether device rules stop a container from opening device nodes that it creates.
     enforces_device_rules = False
 
     @abstractmethod
     def create(self, name: str) -> None:
-        """Make a group; one that exists is fine."""
+        """Creates a cgroup if it does not exist."""
 
     def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only a back end without groups needs it
-        """Learn the first process of a group."""
+        """Records the container's init process."""
 
     def folder(self, controller: str, name: str) -> str:  # noqa: ARG002
-        """Return the group's folder in a controller's hierarchy, "" where there is none."""
+        """Returns the cgroup's directory for a controller, or an empty string if there is none."""
         return ""
 
     @abstractmethod
     def open_for_clone(self, name: str) -> int:
-        """Return a folder descriptor for CLONE_INTO_CGROUP, or -1 where the process has to join by itself."""
+        """Returns a descriptor for CLONE_INTO_CGROUP, or -1 if the process must join the cgroup itself."""
 
     @abstractmethod
     def join_paths(self, name: str) -> list[str]:
-        """Return the folders whose cgroup.procs a new process has to write itself into."""
+        """Returns the cgroup directories that a new container process must join."""
 
     def exec_paths(self, name: str) -> list[str]:
-        """Return the folders that a process joining later (exec) has to enter."""
+        """Returns the cgroup directories that an exec process must join."""
         return self.join_paths(name)
 
     @abstractmethod
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Return what to mount at /sys/fs/cgroup: [("", "cgroup2")], or (folder, controller options) for each."""
+        """Returns the mounts for /sys/fs/cgroup: (directory, controllers) pairs on v1, [("", "cgroup2")] on v2."""
 
     @abstractmethod
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
-        """Apply limits; returns warnings about what this kernel cannot do."""
+        """Applies limits and returns warnings for those that the host does not support."""
 
     @abstractmethod
     def processes(self, name: str) -> list[int]:
-        """Return the process ids in the group and below."""
+        """Returns the PIDs in the cgroup and its descendants."""
 
     @abstractmethod
     def kill(self, name: str) -> None:
-        """SIGKILL every process of the group, frozen or not."""
+        """Kills every process in the cgroup, even if it is frozen."""
 
     @abstractmethod
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Freeze or thaw."""
+        """Freezes or thaws the cgroup."""
 
     @abstractmethod
     def oom_kills(self, name: str) -> int:
-        """Return how many processes the kernel killed for want of memory in this group."""
+        """Returns the number of OOM kills in the cgroup."""
 
     @abstractmethod
     def watch_oom(self, name: str) -> int:
-        """Return a descriptor that has one of `oom_events` (epoll) when the group may be out of memory, or -1."""
+        """Returns a descriptor that signals `oom_events` when the cgroup may be out of memory, or -1."""
 
     def ran_out_of_memory(self, watched: int) -> bool:
-        """Take in an event of such a descriptor; returns whether it tells of a process killed for want of memory."""
+        """Consumes an event on a `watch_oom` descriptor and returns whether it indicates an OOM kill."""
         os.read(watched, 8)
         return True
 
     @abstractmethod
     def stats(self, name: str) -> dict[str, int]:
-        """Return usage figures; see protocol.ContainerStats for names and units."""
+        """Returns resource usage, with the names and units of `protocol.ContainerStats`."""
 
     def memory_held(self, name: str) -> int:  # noqa: ARG002
-        """Return how many bytes of memory the group's processes hold, caches of files left out; 0 if unknown."""
+        """Returns memory usage in bytes, excluding the page cache, or 0 if it is unknown."""
         return 0
 
     @abstractmethod
     def remove(self, name: str) -> bool:
-        """Remove the group; False if it is still busy."""
+        """Removes the cgroup. Returns False if it is still busy."""
 
     @abstractmethod
     def names(self) -> list[str]:
-        """Return the names of all groups below the parent."""
+        """Returns the names of all cgroups under the parent."""
 
     @abstractmethod
     def remove_parent(self) -> bool:
-        """Remove the (empty) parent; False if something is left in it."""
+        """Removes the parent cgroup. Returns False if it is not empty."""
 
 
 def swap_warnings(limits: LimitsPlan) -> list[str]:
-    """Return the warnings for a swap limit that the kernel cannot enforce.
+    """Returns the warnings for a swap limit that the kernel cannot enforce.
 
-    Every memory limit implies a limit of memory plus swap of twice its size. Nobody asked for that one.
+    There is no warning for the implicit limit of twice the memory limit, because the user did not set it.
     """
     wanted = limits["memory_swap_bytes"]
     if wanted < 0 or wanted == 2 * limits["memory_bytes"]:
         return []
-    return ["swap limit not set: this kernel does not account swap"]
+    return ["swap limit not set: this kernel has no swap accounting"]

@@ -1,7 +1,7 @@
-"""Groups without control groups, for a user to whom none are delegated: a container is its process namespace.
+"""A fallback for users without a delegated cgroup, which tracks each container by its PID namespace.
 
-The namespace's first process stands for the group: with it the kernel kills all others. Nothing can be limited or
-frozen, and usage is what /proc tells of the processes that there are.
+Killing the init process makes the kernel kill the rest of the namespace. Limits and freezing are unavailable, and usage
+is read from /proc.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import LimitsPlan
 
-_WHY = "no control group is delegated to the user that runs orchd"
+_WHY = "no cgroup is delegated to the user that runs orchd"
 _LIMITS = (
     ("memory", ("memory_bytes", "memory_swap_bytes", "memory_reservation_bytes")),
     ("cpu", ("cpu_shares", "cpu_quota_us")),
@@ -28,20 +28,20 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class NoCgroups(CgroupBackend):
-    """Containers by their first process."""
+    """A back end that tracks containers by their init process."""
 
     version = 0
 
     def __init__(self) -> None:
-        # Name to (process id, pidfd); (0, -1) until the process is there.
+        # (PID, pidfd) by name, or (0, -1) if there is no process yet.
         self._first: dict[str, tuple[int, int]] = {}
 
     def create(self, name: str) -> None:
-        """Know the name."""
+        """Registers the name."""
         self._first.setdefault(name, (0, -1))
 
     def adopt(self, name: str, pid: int) -> None:
-        """Take the process as the group's first; one that has ended already is fine."""
+        """Records the container's init process, which may already have exited."""
         self.remove(name)
         try:
             self._first[name] = (pid, pidfd_open(pid))
@@ -49,26 +49,26 @@ class NoCgroups(CgroupBackend):
             self._first[name] = (0, -1)
 
     def open_for_clone(self, name: str) -> int:  # noqa: ARG002
-        """There is nothing to be born into."""
+        """Returns -1, because there is no cgroup."""
         return -1
 
     def join_paths(self, name: str) -> list[str]:  # noqa: ARG002
-        """There is nothing to join."""
+        """Returns no paths."""
         return []
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Return none: /sys/fs/cgroup is an empty folder in containers."""
+        """Returns no mounts, so /sys/fs/cgroup is empty in containers."""
         return []
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:  # noqa: ARG002
-        """Return a warning for each kind of limit that was asked for; the default of processes is nobody's wish."""
+        """Returns a warning for each kind of requested limit, except the default PID limit."""
         warnings = [f"{kind} limit not set: {_WHY}" for kind, keys in _LIMITS if any(limits.get(key) for key in keys)]
         if limits.get("pids_max", DEFAULT_PIDS_LIMIT) not in (DEFAULT_PIDS_LIMIT, 0, -1):
-            warnings.append(f"limit of processes not set: {_WHY}")
+            warnings.append(f"process limit not set: {_WHY}")
         return warnings
 
     def processes(self, name: str) -> list[int]:
-        """Return the members of the first process's namespace."""
+        """Returns the PIDs in the container's PID namespace."""
         first, _ = self._first.get(name, (0, -1))
         namespace = _pid_namespace(first) if first else 0
         if not namespace:
@@ -76,7 +76,7 @@ class NoCgroups(CgroupBackend):
         return [int(pid) for pid in os.listdir("/proc") if pid.isdigit() and _pid_namespace(int(pid)) == namespace]
 
     def kill(self, name: str) -> None:
-        """SIGKILL the first process; the kernel kills the others with it."""
+        """Kills the init process, which makes the kernel kill the others."""
         _, pidfd = self._first.get(name, (0, -1))
         if pidfd >= 0:
             try:
@@ -85,25 +85,25 @@ class NoCgroups(CgroupBackend):
                 return
 
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Refuse: processes can be stopped by signals, but they and their parents would notice."""
+        """Refuses to freeze. SIGSTOP is not a substitute, because processes and their parents can observe it."""
         if frozen:
             raise KernelError("freeze", errno.ENOTSUP, f"{name}: {_WHY}")
 
     def oom_kills(self, name: str) -> int:  # noqa: ARG002
-        """Nobody counts."""
+        """Returns 0, because OOM kills are not counted."""
         return 0
 
     def watch_oom(self, name: str) -> int:  # noqa: ARG002
-        """Nobody tells."""
+        """Returns -1, because OOM events are unavailable."""
         return -1
 
     def stats(self, name: str) -> dict[str, int]:
-        """Add up /proc: memory that processes share counts once for each of them."""
+        """Sums usage from /proc. Shared memory is counted once per process."""
         pids = self.processes(name)
         user = system = pages = 0
         for pid in pids:
             fields = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
-            if len(fields) > 14:  # from field 3 on: 14, 15 own times, 16, 17 those of children that were waited for
+            if len(fields) > 14:  # starts at field 3; fields 14 to 17 are utime, stime, cutime and cstime
                 user += int(fields[11]) + int(fields[13])
                 system += int(fields[12]) + int(fields[14])
             sizes = read_file(f"/proc/{pid}/statm").split()
@@ -120,18 +120,18 @@ class NoCgroups(CgroupBackend):
         }
 
     def remove(self, name: str) -> bool:
-        """Forget the name."""
+        """Unregisters the name."""
         _, pidfd = self._first.pop(name, (0, -1))
         if pidfd >= 0:
             os.close(pidfd)
         return True
 
     def names(self) -> list[str]:
-        """Return the names that are known; a new supervisor knows those that it adopted."""
+        """Returns the registered names. After a restart, these are the adopted containers."""
         return list(self._first)
 
     def remove_parent(self) -> bool:
-        """There is none."""
+        """Returns True, because there is no parent to remove."""
         return True
 
 

@@ -1,4 +1,4 @@
-"""cgroup v1 (and hybrid hosts, whose controllers are v1)."""
+"""The cgroup v1 back end, also used on hybrid hosts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _UNLIMITED = 1 << 60
 
 
 class CgroupV1(CgroupBackend):
-    """One group per controller hierarchy, all of the same name."""
+    """A back end that creates a cgroup with the same name in each controller hierarchy."""
 
     version = 1
 
@@ -48,22 +48,22 @@ class CgroupV1(CgroupBackend):
             os.path.basename(mounts[name]): ",".join(other for other in self._roots if mounts[other] == mounts[name])
             for name in self._roots
         }
-        # Unless `more` names it a container has a group there only when its processors are limited: one without
-        # processors cannot be entered.
+        # Unless `more` includes it, the cpuset hierarchy is used only for pinned containers, because a cpuset must be
+        # populated before a process can join it.
         self._cpuset = mounts["cpuset"] + parent if "cpuset" in mounts else ""
         self._cpuset_mount = mounts.get("cpuset", "")
         for folder in self._folders:
             os.makedirs(folder, 0o755, exist_ok=True)
 
     def folder(self, controller: str, name: str) -> str:
-        """Return the group's folder in a controller's hierarchy, "" where that is not mounted."""
+        """Returns the cgroup's directory for a controller, or an empty string if that is not mounted."""
         return self._path(controller, name)
 
     def _path(self, controller: str, name: str) -> str:
         return f"{self._roots[controller]}/{name}" if controller in self._roots else ""
 
     def create(self, name: str) -> None:
-        """Make the group in every hierarchy."""
+        """Creates the cgroup in every hierarchy."""
         for folder in self._folders:
             try:
                 os.mkdir(f"{folder}/{name}")
@@ -75,15 +75,15 @@ class CgroupV1(CgroupBackend):
                 raise KernelError("mkdir", error.errno or 0, f"{folder}/{name}") from error
 
     def open_for_clone(self, name: str) -> int:  # noqa: ARG002
-        """v1 has no birth into a group."""
+        """Returns -1, because v1 does not support CLONE_INTO_CGROUP."""
         return -1
 
     def join_paths(self, name: str) -> list[str]:
-        """Return the group's folder in each hierarchy."""
+        """Returns the cgroup's directory in each hierarchy."""
         return [f"{folder}/{name}" for folder in self._folders]
 
     def exec_paths(self, name: str) -> list[str]:
-        """Return the folders of `join_paths`, and that of the processors where it has one."""
+        """Returns `join_paths`, plus the container's cpuset if it has one."""
         own = f"{self._cpuset}/{name}"
         paths = self.join_paths(name)
         return [*paths, own] if self._cpuset and own not in paths and os.path.exists(own) else paths
@@ -105,7 +105,7 @@ class CgroupV1(CgroupBackend):
                     steps.append(("memory.memsw.limit_in_bytes", limits["memory_swap_bytes"]))
                 else:
                     warnings += swap_warnings(limits)
-            # Memory must never exceed memory plus swap: when growing, the second has to go first.
+            # The memory limit must never exceed the memory-plus-swap limit, so raise the latter first.
             if len(steps) == 2 and (
                 steps[1][1] < 0 or 0 < read_number(f"{folder}/memory.memsw.limit_in_bytes") < steps[0][1]
             ):
@@ -122,7 +122,7 @@ class CgroupV1(CgroupBackend):
             write_file(f"{folder}/memory.soft_limit_in_bytes", str(limits["memory_reservation_bytes"]))
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
-        """Write what is given; what is not given stays as it is."""
+        """Applies the given limits and leaves the others unchanged."""
         warnings: list[str] = []
         self._set_memory(name, limits, warnings)
         cpu = self._path("cpu", name)
@@ -158,13 +158,13 @@ class CgroupV1(CgroupBackend):
         if not any(wanted.values()) and not (self._cpuset and os.path.exists(folder)):
             return
         if not self._cpuset:
-            raise KernelError("limit processors", errno.ENOTSUP, "the cpuset controller is not mounted")
+            raise KernelError("set cpuset", errno.ENOTSUP, "the cpuset controller is not mounted")
         os.makedirs(folder, exist_ok=True)
         fill_cpuset(folder, self._cpuset_mount)
         for file, value in wanted.items():
             if value is not None:
                 write_file(f"{folder}/{file}", value or read_file(f"{self._cpuset}/{file}").strip())
-        # What is born meanwhile is in its parent's group, old or new; what is dying may stay outside.
+        # Repeat the move, because a process may fork before it is moved. Exiting processes may be left behind.
         for _ in range(0 if "cpuset" in self._roots else _MOVES):
             for pid in set(self.processes(name)) - set(processes_below(folder)):
                 try:
@@ -174,11 +174,11 @@ class CgroupV1(CgroupBackend):
                         raise
 
     def processes(self, name: str) -> list[int]:
-        """Read the first hierarchy: a process is in the same group of each."""
+        """Returns the PIDs from the first hierarchy, since all hierarchies have the same members."""
         return processes_below(f"{self._folders[0]}/{name}")
 
     def kill(self, name: str) -> None:
-        """Freeze, so that nothing is born meanwhile; signal all; thaw, so that the signal takes effect."""
+        """Freezes the cgroup to prevent forks, sends SIGKILL to every process, and thaws it to deliver the signals."""
         freezer = self._path("freezer", name)
         if freezer:
             self.freeze(name, frozen=True)
@@ -202,7 +202,7 @@ class CgroupV1(CgroupBackend):
                 raise
 
     def oom_kills(self, name: str) -> int:
-        """Read the counter: the exit code alone does not tell."""
+        """Returns the OOM kill counter. An exit code alone does not identify an OOM kill."""
         folder = self._path("memory", name)
         return read_table(f"{folder}/memory.oom_control").get("oom_kill", 0) if folder else 0
 
@@ -257,7 +257,7 @@ class CgroupV1(CgroupBackend):
         limit = read_number(f"{folder}/memory.limit_in_bytes")
         return {
             "memory_usage_bytes": usage,
-            # As cAdvisor has it: what cannot be given back without work.
+            # cAdvisor's definition: memory that cannot be reclaimed cheaply.
             "memory_working_set_bytes": max(usage - table.get("total_inactive_file", 0), 0),
             "memory_rss_bytes": table.get("total_rss", 0),
             "memory_cache_bytes": table.get("total_cache", 0),
@@ -274,7 +274,7 @@ class CgroupV1(CgroupBackend):
         return max(read_number(f"{folder}/memory.usage_in_bytes") - files, 0) if folder else 0
 
     def remove(self, name: str) -> bool:
-        """Remove the group from every hierarchy."""
+        """Removes the cgroup from every hierarchy."""
         done = True
         for folder in dict.fromkeys([*self._folders, *filter(None, [self._cpuset])]):
             done = remove_tree(f"{folder}/{name}") and done
@@ -285,7 +285,7 @@ class CgroupV1(CgroupBackend):
         return list(dict.fromkeys(name for folder in self._folders for name in list_groups(folder)))
 
     def remove_parent(self) -> bool:
-        """Remove the parent, and the folders above it if they are empty."""
+        """Removes the parent cgroup and any empty ancestors."""
         done = True
         for folder in dict.fromkeys([*self._folders, *filter(None, [self._cpuset])]):
             root = folder.removesuffix(self._parent)
@@ -302,7 +302,7 @@ class CgroupV1(CgroupBackend):
 
 
 def fill_cpuset(folder: str, mount: str) -> None:
-    """Give a group, and those above it that have none, the processors and memory of the group above."""
+    """Populates an empty cpuset, and any empty ancestors, with the CPUs and memory nodes of its parent."""
     missing = []
     while folder != mount and not (
         read_file(f"{folder}/cpuset.cpus").strip() and read_file(f"{folder}/cpuset.mems").strip()
@@ -315,9 +315,9 @@ def fill_cpuset(folder: str, mount: str) -> None:
 
 
 def _set_block_io(folder: str, limits: LimitsPlan, warnings: list[str]) -> None:
-    """Set weight and limits by device; those of devices that are not named any more are lifted."""
+    """Sets block I/O weights and throttles, and removes the throttles of devices that are no longer listed."""
     if not folder:
-        warnings.append("limits of block I/O not set: the blkio controller is not mounted")
+        warnings.append("block I/O limits not set: the blkio controller is not mounted")
         return
     devices = limits.get("block_devices", [])
     weights = [f"{device} {value}" for device, word, value in devices if word == "weight"]
@@ -328,7 +328,7 @@ def _set_block_io(folder: str, limits: LimitsPlan, warnings: list[str]) -> None:
         files = [f"{folder}/{prefix}.{kind}" for prefix in ("blkio.bfq", "blkio")]
         present = [file for file in files if os.path.exists(file)]
         if not present:
-            warnings.append(f"weight {weight} of block I/O not set: this kernel has no scheduler that weighs it (BFQ)")
+            warnings.append(f"block I/O weight {weight} not set: this kernel lacks the BFQ scheduler")
             continue
         write_file(present[0], weight)
     for word, file in _THROTTLES.items():

@@ -1,4 +1,4 @@
-"""Pure cgroup v2: one tree, births into it, kill and freeze by file, devices by a BPF program."""
+"""The cgroup v2 back end."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _or_max(value: int) -> str:
 
 
 class CgroupV2(CgroupBackend):
-    """Groups as folders below the parent."""
+    """A back end for the unified hierarchy."""
 
     version = 2
     enforces_device_rules = True
@@ -49,14 +49,14 @@ class CgroupV2(CgroupBackend):
     def __init__(self, mount: str, parent: str) -> None:
         self._mount = mount
         self._parent = parent
-        # Counters seen last, by the descriptors of `watch_oom`.
+        # The last OOM kill count seen on each `watch_oom` descriptor.
         self._kills: dict[int, int] = {}
         self._folder = mount + parent
         os.makedirs(self._folder, 0o755, exist_ok=True)
         self.controllers = self._delegate()
 
     def _delegate(self) -> set[str]:
-        """Enable the controllers on the way down to the parent; returns those that arrived."""
+        """Enables the controllers from the root down to the parent, and returns those that are available there."""
         path = self._mount
         for part in ["", *self._parent.strip("/").split("/")]:
             path = f"{path}/{part}" if part else path
@@ -69,7 +69,7 @@ class CgroupV2(CgroupBackend):
         return set(read_file(f"{self._folder}/cgroup.subtree_control").split())
 
     def create(self, name: str) -> None:
-        """Make the folder."""
+        """Creates the cgroup if it does not exist."""
         try:
             os.mkdir(f"{self._folder}/{name}")
         except FileExistsError:
@@ -78,19 +78,19 @@ class CgroupV2(CgroupBackend):
             raise KernelError("mkdir", error.errno or 0, f"{self._folder}/{name}") from error
 
     def folder(self, controller: str, name: str) -> str:  # noqa: ARG002
-        """Return the group's folder, the same for every controller."""
+        """Returns the cgroup's directory, which is the same for every controller."""
         return f"{self._folder}/{name}"
 
     def open_for_clone(self, name: str) -> int:
-        """Return the folder's descriptor."""
+        """Opens the cgroup's directory."""
         return os.open(f"{self._folder}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def join_paths(self, name: str) -> list[str]:  # noqa: ARG002
-        """Nothing to join: processes are born inside."""
+        """Returns no paths, because processes are cloned directly into the cgroup."""
         return []
 
     def exec_paths(self, name: str) -> list[str]:
-        """Return the folder."""
+        """Returns the cgroup's directory."""
         return [f"{self._folder}/{name}"]
 
     def container_mounts(self) -> list[tuple[str, str]]:
@@ -98,7 +98,7 @@ class CgroupV2(CgroupBackend):
         return [("", "cgroup2")]
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
-        """Write what is given and warn about controllers that are not delegated here."""
+        """Applies the given limits and returns warnings for controllers that are not delegated."""
         folder = f"{self._folder}/{name}"
         writes: list[tuple[str, str, str]] = []
         if "memory_bytes" in limits:
@@ -115,7 +115,7 @@ class CgroupV2(CgroupBackend):
             writes.append(("cpu", "cpu.max", f"{quota} {limits.get('cpu_period_us', 100_000)}"))
         if "pids_max" in limits:
             writes.append(("pids", "pids.max", _or_max(limits["pids_max"] or -1)))
-        # A group with processes takes no empty set: those of the group above stand for "any".
+        # A populated cgroup rejects an empty set, so use the parent's set to mean "unrestricted".
         writes += [
             ("cpuset", file, wanted or read_file(f"{os.path.dirname(folder)}/{file}.effective").strip())
             for file, wanted in (("cpuset.cpus", limits.get("cpus")), ("cpuset.mems", limits.get("memory_nodes")))
@@ -137,7 +137,7 @@ class CgroupV2(CgroupBackend):
         return warnings
 
     def _block_writes(self, folder: str, wanted: list[list[str | int]]) -> list[tuple[str, str, str]]:
-        """Return what lifts the limits that there are, and then what sets those that are wanted."""
+        """Returns the writes that clear the current per-device limits and then set the requested ones."""
         writes = [
             ("io", "io.max", f"{line.split()[0]} rbps=max wbps=max riops=max wiops=max")
             for line in read_file(f"{folder}/io.max").splitlines()
@@ -154,7 +154,7 @@ class CgroupV2(CgroupBackend):
     def _set_devices(self, folder: str, rules: list[str]) -> list[str]:
         if not rules:
             return []
-        # Only where there are rules, and not on v1: the OCI command line waits for every module.
+        # Imported lazily because every import slows down the OCI command.
         from orch_kernel.bpf import replace_device_program  # noqa: PLC0415
         from orch_runtime.cgroups.device_filter import assemble  # noqa: PLC0415
 
@@ -163,16 +163,16 @@ class CgroupV2(CgroupBackend):
         except KernelError as error:
             if not in_user_namespace():
                 raise
-            # Nobody there can make nodes, and devices that were bound keep the modes they have for their user.
+            # This is safe in a user namespace: mknod is denied, and bind-mounted devices keep their host permissions.
             return [f"device rules not set: {error}"]
         return []
 
     def processes(self, name: str) -> list[int]:
-        """Read cgroup.procs of the group and those below."""
+        """Returns the PIDs in the cgroup and its descendants."""
         return processes_below(f"{self._folder}/{name}")
 
     def kill(self, name: str) -> None:
-        """Write cgroup.kill, which takes frozen and newborn processes too."""
+        """Writes cgroup.kill, which also handles frozen processes and concurrent forks."""
         write_file(f"{self._folder}/{name}/cgroup.kill", "1")
 
     def freeze(self, name: str, *, frozen: bool) -> None:
@@ -184,7 +184,7 @@ class CgroupV2(CgroupBackend):
         return read_table(f"{self._folder}/{name}/memory.events").get("oom_kill", 0)
 
     def watch_oom(self, name: str) -> int:
-        """Open memory.events, which has an exceptional event with each change of its counters."""
+        """Opens memory.events, which signals EPOLLPRI whenever a counter changes."""
         try:
             fd = os.open(f"{self._folder}/{name}/memory.events", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -194,7 +194,7 @@ class CgroupV2(CgroupBackend):
         return fd
 
     def ran_out_of_memory(self, watched: int) -> bool:
-        """Read the counters: most changes tell of a limit that was reached, and not of a kill."""
+        """Returns whether the OOM kill count has risen. Most events only mean that a limit was reached."""
         before = self._kills[watched]
         for line in os.pread(watched, 4096, 0).splitlines():
             if line.startswith(b"oom_kill "):
@@ -202,7 +202,7 @@ class CgroupV2(CgroupBackend):
         return self._kills[watched] > before
 
     def stats(self, name: str) -> dict[str, int]:
-        """Read usage."""
+        """Returns the cgroup's resource usage."""
         folder = f"{self._folder}/{name}"
         cpu = read_table(f"{folder}/cpu.stat")
         result = {
@@ -246,15 +246,15 @@ class CgroupV2(CgroupBackend):
         )
 
     def remove(self, name: str) -> bool:
-        """Remove the folder and those below it."""
+        """Removes the cgroup and its descendants."""
         return remove_tree(f"{self._folder}/{name}")
 
     def names(self) -> list[str]:
-        """Return the folders below the parent."""
+        """Returns the names of the cgroups under the parent."""
         return list_groups(self._folder)
 
     def remove_parent(self) -> bool:
-        """Remove the parent, and the folders above it if they are empty."""
+        """Removes the parent cgroup and any empty ancestors."""
         folder = self._folder
         while folder != self._mount:
             try:

@@ -1,6 +1,6 @@
-"""OCI runtime configuration: secure defaults out, a validated plan from a config.json in.
+"""OCI runtime configuration: secure defaults, and compilation of config.json into a validated plan.
 
-Names are loaded when they are asked for: the OCI command line needs only parts of this package, and waits for them.
+Exports are loaded lazily because the OCI command needs only part of this package and must start quickly.
 """
 
 TYPE_CHECKING = False

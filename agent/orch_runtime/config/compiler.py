@@ -1,6 +1,6 @@
-"""config.json of the OCI runtime specification to a plan, or an error that names the place.
+"""Compiles an OCI config.json into a plan.
 
-What the runtime does not do is refused, never skipped: hooks, SELinux labels, shared mount propagation.
+Unsupported features such as hooks, SELinux labels and shared mount propagation are rejected, never silently ignored.
 """
 
 from __future__ import annotations
@@ -55,12 +55,14 @@ def _rootfs(rootfs: OverlayRootfs | BindRootfs, *, readonly: bool) -> RootfsPlan
     plan["work"] = normal_path(rootfs.work, "rootfs.work")
     for path in [*plan["lower"], plan["upper"], plan["work"]]:
         if set(path) & set(":,\\"):
-            raise InvalidConfig("rootfs", f"{path!r} has a ':', ',' or backslash, which overlayfs options cannot hold")
+            raise InvalidConfig(
+                "rootfs", f"{path!r} contains ':', ',' or a backslash, which overlayfs options do not allow"
+            )
     return plan
 
 
 def _terminal(process: ConfigReader) -> list[int] | None:
-    """Return [rows, columns] of the terminal that `process` asks for."""
+    """Returns the terminal size as [rows, columns], or None if the process has no terminal."""
     size = process.reader("consoleSize")
     rows, columns = (size.integer(key, 0, 65535, 0) for key in ("height", "width"))
     size.finish()
@@ -68,7 +70,7 @@ def _terminal(process: ConfigReader) -> list[int] | None:
 
 
 def read_process(process: ConfigReader, user: str | None) -> tuple[ProcessPlan, int | None]:
-    """Read `process` but for its terminal; returns its plan and oomScoreAdj."""
+    """Reads `process`, except for its terminal settings, and returns its plan and oomScoreAdj."""
     args = process.texts("args", 65536)
     if not args or not args[0]:
         raise process.fail("args", "must name a program")
@@ -105,9 +107,11 @@ _SHAREABLE = ("pid", "ipc", "uts", "cgroup")
 
 
 def _namespaces(linux: ConfigReader, netns_path: str | None) -> tuple[str, str, list[str]]:
-    """Check the list of namespaces.
+    """Validates the list of namespaces.
 
-    Returns ("new" | "path" | "host", path of the network namespace, other namespaces that are the host's).
+    Returns:
+        The network mode ("new", "path" or "host"), the network namespace path, and the other namespaces that are shared
+            with the host.
     """
     found: dict[str, str] = {}
     for namespace in linux.readers("namespaces"):
@@ -140,9 +144,9 @@ def _id_range(linux: ConfigReader) -> IdRange:
 
 
 def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> None:
-    """Refuse what would change the host through a namespace that the container shares with it."""
+    """Rejects settings that would change the host through a shared namespace."""
     if "uts" in shared and (top.text("hostname", "") or top.text("domainname", "")):
-        raise top.fail("hostname", "would change the host's: the container has no uts namespace of its own")
+        raise top.fail("hostname", "would change the host: the container has no uts namespace of its own")
     for name in linux.text_map("sysctl"):
         if ("ipc" in shared and not name.startswith(("net.", "kernel.domainname", "kernel.hostname"))) or (
             "uts" in shared and name in ("kernel.domainname", "kernel.hostname")
@@ -151,7 +155,7 @@ def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> 
 
 
 def read_filter(seccomp: ConfigReader) -> FilterPlan:
-    """Compile `linux.seccomp`, which takes some 20 ms; an equal one was compiled before."""
+    """Compiles `linux.seccomp`. The result is cached because compiling takes about 20 ms."""
 
     def compile_it() -> FilterPlan:
         program, flags = compile_filter(seccomp.raw, seccomp.where("").rstrip("."))
@@ -166,7 +170,7 @@ def _paths(linux: ConfigReader, key: str) -> list[str]:
 
 
 def _mount(entry: ConfigReader) -> MountPlan:
-    # Bind mounts have a source of the container's own: remembering them would only crowd out the others.
+    # Bind sources differ per container, so caching them would only evict useful entries.
     if entry.raw.get("type") == "bind":
         return read_mount(entry)
     return remembered("mount", entry.raw, lambda: read_mount(entry))
@@ -185,15 +189,23 @@ def compile_config(
     groups: Sequence[str] = (),
     bundle: str = "",
 ) -> Plan:
-    """Compile an OCI config to a plan.
+    """Compiles an OCI config into a plan.
 
-    `rootfs` takes the place of `root.path`. `user` ("name", "name:group", numbers too) is resolved inside the
-    container and takes the place of `process.user`'s ids; so are `groups`, names of further groups. `init` puts a
-    reaping process in front as pid 1, `stdin` keeps standard input open for those who attach. Without `log` output
-    goes to /dev/null, unless the request brings descriptors of its own or somebody may attach.
+    Args:
+        config: The parsed config.json.
+        rootfs: Overrides `root.path`.
+        container_id: The container's ID.
+        log: The log file. Without it, output goes to /dev/null unless the request supplies descriptors or clients can
+            attach.
+        netns_path: A network namespace to join.
+        user: "user" or "user:group", by name or number. It is resolved in the container and overrides `process.user`.
+        init: Whether to run an init process as PID 1 that reaps zombies.
+        stdin: Whether to keep standard input open for attached clients.
+        groups: Supplementary group names, resolved in the container.
+        bundle: The bundle path to report in the container's state.
 
     Raises:
-        InvalidConfig: naming the JSON path of what is wrong or not supported.
+        InvalidConfig: A field is invalid or unsupported.
     """
     top = ConfigReader(config, "")
     if not top.text("ociVersion").startswith("1."):
@@ -254,10 +266,10 @@ def compile_config(
     linux.finish()
     top.finish()
     if len(plan["hostname"]) > 64 or len(plan["domainname"]) > 64:
-        raise top.fail("hostname", "is longer than the kernel's 64 characters")
+        raise top.fail("hostname", "exceeds the kernel's limit of 64 characters")
     size = len(marshal.dumps(plan, 2))  # type: ignore[arg-type]  # a TypedDict is a dict
     if size > MAX_PLAN_BYTES:
         raise InvalidConfig(
-            "config", f"makes a plan of {size} bytes; the limit is {MAX_PLAN_BYTES}: shorten args and env"
+            "config", f"produces a plan of {size} bytes; the limit is {MAX_PLAN_BYTES}: shorten args and env"
         )
     return plan

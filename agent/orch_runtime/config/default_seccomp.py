@@ -1,13 +1,15 @@
-"""The system calls that a container may make when nobody says otherwise.
+"""The default seccomp profile.
 
-Three answers. What ordinary programs need is allowed. What reaches beyond the container, or is known for holes in the
-kernel, is refused with EPERM unless a capability of the container is made for it. Everything else, also what is newer
-than this list, is answered with ENOSYS as by a kernel that does not have it: programs then take the older way, where
-EPERM would make them give up.
+System calls fall into three classes:
 
-The lists are by purpose, as the manual pages group the calls; names that exist on other architectures only are
-harmless, as they are looked up where the filter is made. Docker's profile is the measure of what a program may expect
-(https://docs.docker.com/engine/security/seccomp/).
+- Calls that ordinary programs need are allowed.
+- Calls that affect the host or have a history of kernel vulnerabilities fail with EPERM, unless the container has the
+  corresponding capability.
+- All others, including calls newer than this list, fail with ENOSYS. Programs then fall back to an older call, whereas
+  EPERM would make them give up.
+
+The lists are grouped by purpose. Names from other architectures are ignored when the filter is compiled. Docker's
+profile is the reference for what programs expect (https://docs.docker.com/engine/security/seccomp/).
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ reboot request_key set_mempolicy set_mempolicy_home_node setdomainname sethostna
 swapon syslog umount umount2 uselib userfaultfd vhangup vm86 vm86old chroot
 """
 
-#: What a capability opens; the kernel still checks the capability itself.
+#: The system calls that each capability unlocks. The kernel still checks the capability.
 _BY_CAPABILITY = {
     "CAP_BPF": "bpf",
     "CAP_DAC_READ_SEARCH": "open_by_handle_at",
@@ -100,13 +102,13 @@ _BY_CAPABILITY = {
 # include/uapi/linux/sched.h: NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET.
 _NEW_NAMESPACES = (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000)
 _ANY_NAMESPACE = sum(_NEW_NAMESPACES)
-#: Domains of personality(2) that change nothing of safety: Linux, Linux32, either with UNAME26, and asking.
+#: Safe arguments to personality(2): Linux, Linux32, either with UNAME26, and the query value.
 _PERSONALITIES = (0x0, 0x0008, 0x20000, 0x20008, 0xFFFFFFFF)
-_AF_VSOCK = 40  # leads to the hypervisor, past every network namespace
+_AF_VSOCK = 40  # reaches the hypervisor regardless of network namespaces
 
 
 def default_profile() -> dict[str, Any]:
-    """The default profile, in the form that :func:`orch_runtime.config.seccomp_profile.resolve_profile` reads."""
+    """Returns the default profile in the format that `seccomp_profile.resolve_profile` reads."""
     rules: list[dict[str, Any]] = [
         _allow(f"{_FILES} {_WAITING} {_MEMORY} {_PROCESSES} {_SIGNALS_AND_TIME} {_TALKING}".split()),
         *(_allow(["personality"], _argument("SCMP_CMP_EQ", domain)) for domain in _PERSONALITIES),

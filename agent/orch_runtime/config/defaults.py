@@ -1,4 +1,4 @@
-"""What a container gets when nobody says otherwise: Docker's defaults, a process limit and no-new-privileges."""
+"""Container defaults: Docker's, plus a process limit and no-new-privileges."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 
 from orch_kernel.user_namespace import highest_group
 
-# Docker's default set. Device rules contain MKNOD; each network's router contains NET_RAW (docs/runtime.md).
+# Docker's default set. Device rules limit the risk of MKNOD, and each network's router that of NET_RAW
+# (docs/runtime.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -44,14 +45,14 @@ DEFAULT_READONLY_PATHS: tuple[str, ...] = ("/proc/bus", "/proc/fs", "/proc/irq",
 
 DEFAULT_PIDS_LIMIT = 4096
 
-# Programs that listen below 1024 or send pings need no privilege for it inside their own network namespace.
+# Allow ping and ports below 1024 without privileges inside the container's network namespace.
 DEFAULT_SYSCTLS: dict[str, str] = {
     "net.ipv4.ip_unprivileged_port_start": "0",
     "net.ipv4.ping_group_range": f"0 {highest_group()}",
 }
 
 DEFAULT_SHM_BYTES = 64 * 1024 * 1024
-# All containers draw terminals from one pool of the kernel (kernel.pty.max, 4096 by default).
+# All containers share the kernel's pool of terminals (kernel.pty.max, 4096 by default).
 _TERMINAL_OPTIONS = ("ptmxmode=0666", "mode=0620", "gid=5", "max=512")
 
 
@@ -79,7 +80,8 @@ def _rule(kind: str, major: int | None, minor: int | None, access: str) -> dict[
     return rule
 
 
-# Nodes may be made of any kind (m), but only these can be opened: null zero full tty urandom random, ptmx and pts.
+# Any device node can be created (m), but only these can be opened: null, zero, full, random, urandom, tty, ptmx and
+# pts.
 DEFAULT_DEVICE_RULES: tuple[dict[str, Any], ...] = (
     {"allow": False, "access": "rwm"},
     _rule("c", None, None, "m"),
@@ -107,10 +109,10 @@ def default_config(
     pids_limit: int = DEFAULT_PIDS_LIMIT,
     host_network: bool = False,
 ) -> dict[str, Any]:
-    """Return an OCI config.json (as a fresh dict that the caller may change) with the secure defaults.
+    """Returns a new OCI config with secure defaults, which the caller may modify.
 
-    `args` is the program, `env` a list of `NAME=value`. The default sysctls belong to the network namespace and are
-    left out when the container shares the host's.
+    `args` is the command and `env` is a list of `NAME=value`. The default sysctls are network settings, so they are
+    omitted with `host_network`.
     """
     names = list(capabilities)
     namespaces = [{"type": kind} for kind in ("pid", "mount", "uts", "ipc", "cgroup")]
@@ -130,8 +132,8 @@ def default_config(
                 "bounding": names,
                 "effective": list(names),
                 "permitted": list(names),
-                # Nothing inheritable, nothing ambient: a non-root user gains no capability from a file's inheritable
-                # set.
+                # The inheritable and ambient sets stay empty, so that a non-root user cannot gain capabilities through
+                # a file's inheritable set.
             },
             "noNewPrivileges": True,
         },

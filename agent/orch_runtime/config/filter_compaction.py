@@ -1,13 +1,12 @@
-"""A compiled seccomp filter made shorter, with the same answers.
+"""Shrinks a compiled seccomp filter without changing its verdicts.
 
-The kernel checks, translates and traces a filter each time it is loaded, which is at every start of a container: what
-libseccomp makes of a usual profile, a leaf for every system call, takes it about a millisecond. Neighbouring calls
-mostly have the same answer, so a search over ranges says the same in an eighth of the instructions.
+The kernel verifies, translates and analyses a filter at every container start. libseccomp emits one leaf per system
+call, and loading a typical profile takes about a millisecond. Adjacent calls usually share a verdict, so a binary
+search over ranges needs only an eighth of the instructions.
 
-The rewriting knows nothing of profiles. A filter asks for the architecture, then compares the call's number with
-constants: between two neighbouring constants all numbers are answered alike, so one of each stretch, followed through
-the program, stands for all of them. Where the way leads to the arguments, the rest of it is taken over as it is. A
-program with instructions of another kind is returned unchanged.
+The rewrite works on BPF, not on profiles. A filter checks the architecture and then compares the call number with
+constants. All numbers between two adjacent constants take the same path, so it is enough to evaluate one per range.
+Code that inspects arguments is copied unchanged. A program with any other kind of instruction is returned as it is.
 """
 
 from __future__ import annotations
@@ -30,19 +29,19 @@ _Instruction = tuple[int, int, int, int]
 
 
 class _OtherKindError(Exception):
-    """The program does something that this module does not know."""
+    """The program contains an instruction or a jump that cannot be rewritten."""
 
 
 @value
 class _Answer:
-    """What a stretch of numbers gets: a value to return, or where the program goes on to look at arguments."""
+    """The outcome for a range of calls: a return value, or the position of the code that inspects their arguments."""
 
     value: int = 0
     tail: int = -1
 
 
 def compact(program: bytes) -> bytes:
-    """Return a filter with the same answers to everything; the same program where none shorter is found."""
+    """Returns a shorter equivalent filter, or the original if none is found."""
     try:
         made = _rewrite([*_INSTRUCTION.iter_unpack(program)])
     except _OtherKindError:
@@ -70,7 +69,7 @@ def _rewrite(program: list[_Instruction]) -> list[_Instruction]:
 
 
 def _compared(program: list[_Instruction]) -> dict[int, set[int]]:
-    """The constants that the architecture and the number are compared with."""
+    """Returns the constants with which the architecture and the call number are compared."""
     found: dict[int, set[int]] = {_NUMBER: set(), _ARCHITECTURE: set()}
     seen: set[tuple[int, int]] = set()
     ways = [(0, -1)]
@@ -101,7 +100,7 @@ def _at(program: list[_Instruction], position: int) -> _Instruction:
 
 
 def _stretches(program: list[_Instruction], architecture: int, starts: list[int]) -> list[tuple[int, _Answer]]:
-    """The answers for an architecture, each with the first number that gets it; neighbours differ."""
+    """Returns (first call number, verdict) for each range of an architecture, merging equal neighbours."""
     stretches: list[tuple[int, _Answer]] = []
     for start in starts:
         answer = _follow(program, {_NUMBER: start, _ARCHITECTURE: architecture})
@@ -129,7 +128,7 @@ def _follow(program: list[_Instruction], known: dict[int, int]) -> _Answer:
 
 
 def _search(program: list[_Instruction], stretches: list[tuple[int, _Answer]]) -> list[_Instruction]:
-    """A binary search for the number's stretch."""
+    """Returns instructions that find the call's range by binary search."""
     if len(stretches) == 1:
         return _leaf(program, stretches[0][1])
     middle = len(stretches) // 2
@@ -141,7 +140,7 @@ def _search(program: list[_Instruction], stretches: list[tuple[int, _Answer]]) -
 
 
 def _leaf(program: list[_Instruction], answer: _Answer) -> list[_Instruction]:
-    """The end of a search: the answer, or a copy of what the program does with the arguments."""
+    """Returns a leaf of the search: a return instruction, or a copy of the argument checks."""
     if answer.tail < 0:
         return [(_RETURN, 0, 0, answer.value)]
     reached: set[int] = set()

@@ -1,4 +1,4 @@
-"""Remembers what equal parts of configs were compiled to: the tasks of a service differ in little but their names."""
+"""A cache of compiled config fragments. The tasks of a service have nearly identical configs."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ _known: dict[tuple[str, bytes], bytes] = {}
 
 
 def remembered(part: str, value: object, compile_it: Callable[[], _T]) -> _T:
-    """Return what `compile_it` makes of `value`, or a fresh copy of what it made of an equal one before.
+    """Returns the result of `compile_it`, or a fresh copy of the cached result for an equal `value`.
 
-    `part` names the kind of value. What `compile_it` raises is not remembered, nor is a value that is not plain JSON;
-    the result must depend on the value alone, and be plain JSON as well. Types count: True is not 1 here.
+    `part` names the kind of value. The result must be plain JSON data and depend only on `value`. Exceptions and values
+    that are not plain data are not cached. Keys are type-sensitive, so True and 1 differ.
     """
     try:
         key = (part, marshal.dumps(value, 2))  # type: ignore[arg-type]  # what cannot be written raises

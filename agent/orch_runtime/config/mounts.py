@@ -1,4 +1,4 @@
-"""`mounts` of an OCI config: options to flags, and which mounts can be staged ahead of the container."""
+"""Parses the `mounts` of an OCI config and selects those that can be staged in advance."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import MountPlan, StagePlan
 
-# Option name to (mount(2) flag, mount attribute, sets or clears).
+# Maps an option to (mount(2) flag, mount attribute, whether it sets or clears them).
 _FLAGS: dict[str, tuple[int, int, bool]] = {
     "ro": (1, 1, True),
     "rw": (1, 1, False),
@@ -30,17 +30,17 @@ _FLAGS: dict[str, tuple[int, int, bool]] = {
 IDMAP_OPTION = "ridmap"
 _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rslave": 1 << 19}
 _NO_MEANING = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off", IDMAP_OPTION}
-#: Not of the specification: `x-orch.subpath=a/b` of a bind mount takes a part of its source, which may hold links.
+#: An orch extension: `x-orch.subpath=a/b` bind-mounts a path within the source, which may contain symlinks.
 SUBPATH_OPTION = "x-orch.subpath="
-#: Not of the specification: the container gets a private copy of the source, which must be a small regular file.
+#: An orch extension: the container gets a private copy of the source, which must be a small regular file.
 COPY_OPTION = "x-orch.copy"
-#: Not of the specification: the bind mount fails if any component of its source is a symbolic link.
+#: An orch extension: the bind mount fails if any component of its source is a symbolic link.
 NO_SYMLINKS_OPTION = "x-orch.nosymlinks"
-#: Not of the specification: `x-orch.hide=a/b` masks that path inside a bind mount.
+#: An orch extension: `x-orch.hide=a/b` masks that path inside a bind mount.
 HIDE_OPTION = "x-orch.hide="
 FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"}
-# Roots of the kernel's trees that need nothing of the container's own files. /sys is not among them: sysfs shows the
-# network namespace of whoever mounts it, which is known only when the request comes.
+# Kernel file systems that do not depend on the rootfs. /sys is excluded because sysfs is tied to the network namespace
+# at mount time, which is unknown until the request arrives.
 STAGED_ROOTS = ("/proc", "/dev", "/sys/fs/cgroup")
 # Staging mounts by path while the host's files are visible. Other targets could pass a link such as /proc/self/root.
 _STAGED_CHILDREN = ("/dev/pts", "/dev/shm", "/dev/mqueue")  # noqa: S108 -- a mount target
@@ -83,7 +83,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
         source = normal_path(source, reader.where("source"))
         kind = "bind"
     elif kind not in FILESYSTEMS:
-        raise reader.fail("type", f"{kind!r} is not supported; known are bind, {', '.join(sorted(FILESYSTEMS))}")
+        raise reader.fail("type", f"{kind!r} is not supported; use one of bind, {', '.join(sorted(FILESYSTEMS))}")
     if kind == "cgroup2":
         kind = "cgroup"
     return {
@@ -105,7 +105,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
 
 
 def beneath(path: str, root: str) -> bool:
-    """Tell whether path is root or below it."""
+    """Returns whether `path` is `root` or a descendant of it."""
     return path == root or path.startswith(root + "/")
 
 
@@ -117,11 +117,13 @@ def _stage_key(stages: list[StagePlan]) -> str:
 def split_stage(
     mounts: list[MountPlan], masked: list[str], readonly: list[str]
 ) -> tuple[list[StagePlan], str, list[MountPlan], list[str], list[str]]:
-    """Take out of the mounts what can be made before the container is known.
+    """Separates the mounts that can be prepared before the container is known.
 
-    Returns the stages with a key that is equal for equal stages, and the mounts and paths that remain. A bind or a
-    non-standard target below a staged root is mounted later, on top. So are the mounts listed after it,
-    so that the order of the config holds.
+    A bind mount or a non-standard target under a staged root is mounted later. So are the mounts listed after it, to
+    preserve the order in the config.
+
+    Returns:
+        The stages, a key that identifies them, and the remaining mounts, masked paths and read-only paths.
     """
     stages: list[StagePlan] = []
     rest = list(mounts)

@@ -1,4 +1,4 @@
-"""Parts of config.json that the supervisor and the OCI command line read alike."""
+"""Parsers for the parts of config.json that the supervisor and the OCI command share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RLIMITS = {
     )
 }
 RLIM_INFINITY = (1 << 64) - 1
-# Sysctls that a namespace of the container's own keeps away from the host (OCI config-linux, "Sysctl").
+# Sysctls that the IPC namespace isolates from the host (OCI config-linux, "Sysctl").
 _IPC_SYSCTLS = {"kernel.msgmax", "kernel.msgmnb", "kernel.msgmni", "kernel.sem", "kernel.shmall", "kernel.shmmax",
                 "kernel.shmmni", "kernel.shm_rmid_forced"}  # fmt: skip
 _ID_CHARACTERS = set("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_.+-")
@@ -30,7 +30,7 @@ _DEVICE_KINDS = {"c": 0o020000, "u": 0o020000, "b": 0o060000, "p": 0o010000}
 
 
 def normal_path(path: str, where: str) -> str:
-    """Return an absolute path without . or doubled slashes; .. is refused."""
+    """Normalises an absolute path. Raises InvalidConfig if it is relative or contains `..`."""
     if not path.startswith("/"):
         raise InvalidConfig(where, f"must be an absolute path, not {path!r}")
     if ".." in path.split("/"):
@@ -39,16 +39,17 @@ def normal_path(path: str, where: str) -> str:
 
 
 def check_id(container_id: str) -> str:
-    """Return the id if it can be a file name, else raise InvalidConfig."""
+    """Returns the ID if it is safe to use as a file name. Raises InvalidConfig otherwise."""
     if not 0 < len(container_id) <= 128 or not container_id[0].isalnum() or set(container_id) - _ID_CHARACTERS:
         raise InvalidConfig(
-            "container id", f"{container_id!r} must be 1 to 128 letters, digits, or _ . + -, a letter or digit first"
+            "container id",
+            f"{container_id!r} must be 1 to 128 letters, digits, or _ . + -, and start with a letter or digit",
         )
     return container_id
 
 
 def read_user(process: ConfigReader, name: str | None) -> UserPlan:
-    """Read `process.user`; `name` ("user", "user:group") takes the place of its ids."""
+    """Reads `process.user`. `name` ("user" or "user:group") overrides its IDs."""
     user = process.reader("user")
     plan: UserPlan = {
         "name": name or "",
@@ -73,7 +74,7 @@ def read_capabilities(sets: ConfigReader) -> dict[str, int]:
     for name in ("bounding", "effective", "permitted", "inheritable", "ambient"):
         names = sets.texts(name, 64)
         for position, capability in enumerate(names):
-            # OCI config.md, "Linux Process": what the kernel does not know is to be logged, no more.
+            # OCI config.md, "Linux Process": unknown capabilities should only be logged.
             if capability not in NUMBERS and not sets.note(name, capability):
                 raise sets.fail(f"{name}[{position}]", f"{capability!r} is not a capability")
         masks[name] = mask_of([capability for capability in names if capability in NUMBERS]) & known
@@ -136,8 +137,6 @@ def read_sysctls(linux: ConfigReader, network: str) -> list[list[str]]:
                 )
             allowed = True
         if not allowed or ".." in path.split("/"):
-            raise linux.fail(
-                f"sysctl.{name}", "is not kept apart by a namespace, so it cannot be set for one container"
-            )
+            raise linux.fail(f"sysctl.{name}", "is not namespaced, so it cannot be set for one container")
         sysctls.append([path, value])
     return sysctls

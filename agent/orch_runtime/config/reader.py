@@ -1,4 +1,4 @@
-"""Reading JSON values with errors that name where they stand."""
+"""Typed access to JSON values, with errors that include the JSON path."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MISSING = object()
 
 
 class ConfigReader:
-    """One JSON object, at a known path; every key has to be asked for, so that unknown ones are found by `finish`."""
+    """A reader for one JSON object. It tracks the keys that were read, so that `finish` can detect unknown ones."""
 
     def __init__(self, value: object, path: str, unknown: list[str] | None = None) -> None:
         if not isinstance(value, Mapping):
@@ -22,12 +22,12 @@ class ConfigReader:
         self._value: Mapping[str, Any] = value
         self._path = path
         self._asked: set[str] = set()
-        # Where unknown keys are noted when they are no error: OCI config.md, "Extensibility".
+        # If set, unknown keys are collected here instead of being rejected (OCI config.md, "Extensibility").
         self._unknown = unknown
 
     @property
     def raw(self) -> Mapping[str, Any]:
-        """The object itself."""
+        """The underlying JSON object."""
         return self._value
 
     def where(self, key: str) -> str:
@@ -35,11 +35,11 @@ class ConfigReader:
         return f"{self._path}.{key}" if self._path else key
 
     def fail(self, key: str, why: str) -> InvalidConfig:
-        """Make the error for a key."""
+        """Returns an error for a key."""
         return InvalidConfig(self.where(key), why)
 
     def has(self, key: str) -> bool:
-        """Tell whether the key is given and not null."""
+        """Returns whether the key is present and not null."""
         self._asked.add(key)
         return self._value.get(key) is not None
 
@@ -62,14 +62,14 @@ class ConfigReader:
         return value
 
     def integer(self, key: str, low: int, high: int, otherwise: Any = _MISSING) -> int:
-        """Return an integer within bounds."""
+        """Returns an integer between `low` and `high`, inclusive."""
         value: int = self._get(key, int, "an integer", otherwise)
         if value is not otherwise and not low <= value <= high:
             raise self.fail(key, f"must be between {low} and {high}, not {value}")
         return value
 
     def boolean(self, key: str, *, otherwise: bool = False) -> bool:
-        """Return true or false."""
+        """Returns a boolean."""
         return bool(self._get(key, bool, "true or false", otherwise))
 
     def texts(self, key: str, limit: int = 4096) -> list[str]:
@@ -114,18 +114,18 @@ class ConfigReader:
         ]
 
     def ignore(self, *keys: str) -> None:
-        """Accept keys that have no meaning for a runtime of this kind."""
+        """Accepts keys that do not apply to this runtime."""
         self._asked.update(keys)
 
     def note(self, key: str, what: str) -> bool:
-        """Note a value that is ignored; False where such values are errors."""
+        """Records an ignored value. Returns False if this reader is strict and the value must be rejected."""
         if self._unknown is None:
             return False
         self._unknown.append(f"{self.where(key)} {what}")
         return True
 
     def finish(self) -> None:
-        """Refuse (or note) whatever was not asked for: nothing is accepted in silence."""
+        """Rejects or records every non-empty key that was not read."""
         for key, value in self._value.items():
             if key not in self._asked and value not in (None, [], {}, "", False):
                 if self._unknown is not None:

@@ -1,4 +1,4 @@
-"""`linux.resources` of an OCI config to limits."""
+"""Converts `linux.resources` of an OCI config to limits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _device_rules(resources: ConfigReader) -> list[str]:
         minor = rule.integer("minor", -1, 1 << 31, -1)
         access = rule.text("access", "rwm") or "rwm"
         if not set(access) <= set("rwm"):
-            raise rule.fail("access", f"may have r, w and m only, not {access!r}")
+            raise rule.fail("access", f"may contain only r, w and m, not {access!r}")
         verb = "allow" if rule.boolean("allow") else "deny"
         rule.finish()
         numbers = f"{'*' if major < 0 else major}:{'*' if minor < 0 else minor}"
@@ -54,7 +54,7 @@ def _read_cpu(cpu: ConfigReader, limits: LimitsPlan) -> None:
 
 
 def _read_block_io(block: ConfigReader, limits: LimitsPlan) -> None:
-    """Weights are from 10 to 1000, as in cgroup v1; 0 is none."""
+    """Reads `blockIO`. Weights range from 10 to 1000 as in cgroup v1, and 0 means unset."""
     weight = block.integer("weight", 0, 1000, 0)
     if weight:
         limits["block_weight"] = block.integer("weight", 10, 1000)
@@ -71,7 +71,7 @@ def _read_block_io(block: ConfigReader, limits: LimitsPlan) -> None:
 
 
 def read_limits(resources: ConfigReader) -> LimitsPlan:
-    """Read the limits; a value of 0 or -1 means none, as in the OCI specification."""
+    """Reads the limits. As in the OCI specification, 0 or -1 means unlimited."""
     limits: LimitsPlan = {}
     memory = resources.reader("memory")
     memory_bytes = memory.integer("limit", -1, _MAX, 0)
@@ -80,10 +80,10 @@ def read_limits(resources: ConfigReader) -> LimitsPlan:
         if memory_bytes < MIN_MEMORY_BYTES:
             raise memory.fail("limit", f"must be at least {MIN_MEMORY_BYTES} bytes, or no program can start")
         limits["memory_bytes"] = memory_bytes
-        # Memory and swap together, as in Docker: with no figure given, as much swap again.
+        # As in Docker, this is memory plus swap and defaults to twice the memory limit.
         limits["memory_swap_bytes"] = swap_bytes or memory_bytes * 2
         if 0 < swap_bytes < memory_bytes:
-            raise memory.fail("swap", f"is memory plus swap, so not less than the memory limit {memory_bytes}")
+            raise memory.fail("swap", f"is memory plus swap, so it must be at least the memory limit {memory_bytes}")
     elif memory_bytes < 0:
         limits["memory_bytes"] = -1
         limits["memory_swap_bytes"] = -1

@@ -1,4 +1,4 @@
-"""`linux.seccomp` to a BPF program, compiled by libseccomp (which runc, crun and systemd use)."""
+"""Compiles `linux.seccomp` to a BPF program with libseccomp, as runc, crun and systemd do."""
 
 from __future__ import annotations
 
@@ -81,17 +81,17 @@ def _library() -> ctypes.CDLL:
 def _action(reader: ConfigReader, key: str, errno_key: str) -> int:
     name = reader.text(key)
     if name not in _ACTIONS:
-        raise reader.fail(key, f"{name!r} is not supported; known are {', '.join(_ACTIONS)}")
+        raise reader.fail(key, f"{name!r} is not supported; use one of {', '.join(_ACTIONS)}")
     number = reader.integer(errno_key, 0, 4095, errno.EPERM)
     if name in _WITH_ERRNO:
         return _ACTIONS[name] | number
     if reader.has(errno_key):
-        raise reader.fail(errno_key, f"has no meaning for {name}")
+        raise reader.fail(errno_key, f"does not apply to {name}")
     return _ACTIONS[name]
 
 
 def _comparisons(rule: ConfigReader) -> list[list[_Comparison]]:
-    """Return the conditions of each kernel rule: several on one argument are alternatives, as runc has them."""
+    """Returns the conditions of each libseccomp rule. As in runc, several conditions on one argument are ORed."""
     found = []
     for entry in rule.readers("args", 64):
         operator = entry.text("op")
@@ -106,11 +106,11 @@ def _comparisons(rule: ConfigReader) -> list[list[_Comparison]]:
 
 
 def _check_notification(rule: ConfigReader, names: list[str], *, has_listener: bool) -> None:
-    """Refuse what would leave a program waiting for ever."""
+    """Rejects notification rules that would block a program forever."""
     if not has_listener:
-        raise rule.fail("action", "needs linux.seccomp.listenerPath, the socket of who is to be asked")
+        raise rule.fail("action", "needs linux.seccomp.listenerPath, the socket of the seccomp agent")
     if "sendmsg" in names:
-        raise rule.fail("names", "sendmsg cannot wait for the listener: it is by this call that the listener comes in")
+        raise rule.fail("names", "sendmsg cannot be intercepted, because it is used to pass the listener to the agent")
 
 
 def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, default: int) -> None:
@@ -127,21 +127,23 @@ def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, defaul
         for name in names:
             number = int(library.seccomp_syscall_resolve_name(name.encode()))
             if number == _UNKNOWN_SYSCALL:
-                continue  # a call that this library is too old to know falls to the default action, as with runc
+                continue  # as in runc, a call that libseccomp does not know gets the default action
             for comparisons in conditions:
                 array = (_Comparison * len(comparisons))(*comparisons)
                 result = int(library.seccomp_rule_add_array(context, action, number, len(comparisons), array))
                 if result < 0 and result != -errno.EEXIST:
-                    raise rule.fail("names", f"{name}: libseccomp refuses the rule: {os.strerror(-result)}")
+                    raise rule.fail("names", f"{name}: libseccomp rejected the rule: {os.strerror(-result)}")
 
 
 def compile_filter(
     document: Mapping[str, object], path: str = "linux.seccomp", *, may_notify: bool = False
 ) -> tuple[bytes, int]:
-    """Compile to (BPF instructions, flags of seccomp(2)); `may_notify` says that the caller hands on a listener.
+    """Compiles a filter and returns its BPF program and the flags for seccomp(2).
+
+    Set `may_notify` if the caller forwards the notification descriptor to a seccomp agent.
 
     Raises:
-        InvalidConfig: naming the JSON path.
+        InvalidConfig: The filter is invalid.
         SupervisorRefused: libseccomp is not installed.
     """
     seccomp = ConfigReader(document, path, [])
@@ -149,19 +151,19 @@ def compile_filter(
     flags = 0
     for name in seccomp.texts("flags", 16):
         if name not in _FLAGS:
-            raise seccomp.fail("flags", f"{name!r} is not supported; known are {', '.join(_FLAGS)}")
+            raise seccomp.fail("flags", f"{name!r} is not supported; use one of {', '.join(_FLAGS)}")
         flags |= _FLAGS[name]
     if default == _ACTIONS["SCMP_ACT_NOTIFY"]:
-        raise seccomp.fail("defaultAction", "cannot be SCMP_ACT_NOTIFY: a program could not even be started")
+        raise seccomp.fail("defaultAction", "cannot be SCMP_ACT_NOTIFY, which would prevent the program from starting")
     if seccomp.text("listenerPath", ""):
         if not may_notify:
-            raise seccomp.fail("listenerPath", "is for the OCI command line: nobody is asked about a task's calls")
-        # The kernel refuses the first flag beside this one; there is one thread alone to synchronise.
+            raise seccomp.fail("listenerPath", "is supported only by the OCI command line, not for tasks")
+        # The kernel rejects TSYNC together with NEW_LISTENER. There is only one thread, so TSYNC is not needed.
         flags = flags & ~_FLAGS["SECCOMP_FILTER_FLAG_TSYNC"] | NEW_LISTENER
     library = _library()
     context = library.seccomp_init(default)
     if not context:
-        raise InvalidConfig(path, "libseccomp refuses the default action")
+        raise InvalidConfig(path, "libseccomp rejected the default action")
     try:
         library.seccomp_attr_set(context, _ATTRIBUTE_NO_NEW_PRIVILEGES, 0)
         library.seccomp_attr_set(context, _ATTRIBUTE_OPTIMIZE, _BINARY_TREE)
@@ -174,7 +176,7 @@ def compile_filter(
         fd = memfd_create("seccomp")
         try:
             if library.seccomp_export_bpf(context, fd) < 0:
-                raise InvalidConfig(path, "libseccomp cannot make a program of it")
+                raise InvalidConfig(path, "libseccomp cannot compile the filter")
             return compact(os.pread(fd, os.fstat(fd).st_size, 0)), flags
         finally:
             os.close(fd)
@@ -183,7 +185,7 @@ def compile_filter(
 
 
 def features() -> dict[str, object]:
-    """Return what `orch-runtime features` says of seccomp."""
+    """Returns the seccomp section of `orch-runtime features`."""
     try:
         _library()
     except SupervisorRefused:

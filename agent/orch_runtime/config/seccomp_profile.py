@@ -1,8 +1,7 @@
-"""Seccomp profiles in the form in which Docker and Podman write them, to `linux.seccomp` of one container.
+"""Resolves a Docker or Podman seccomp profile to the `linux.seccomp` of one container.
 
-A profile is `linux.seccomp` and more: rules that hold only with or without some capabilities, on some architectures,
-from some kernel on (`includes`, `excludes`), and `archMap` in place of `architectures`. Unknown keys are refused: a
-filter that is not what was written protects from nothing.
+A profile extends `linux.seccomp` with `archMap` and with rules that depend on capabilities, architecture or kernel
+version (`includes`, `excludes`). Unknown keys are rejected, because ignoring them could silently weaken the filter.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from typing import Any
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 
-#: Go's names of architectures, which profiles use in conditions, of what uname(2) says.
+#: Maps uname(2) machine names to the Go architecture names that profiles use in conditions.
 _GO_ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64", "riscv64": "riscv64"}
-#: What a machine runs beside its own programs.
+#: The native and compatible architectures of each machine type.
 _ARCHITECTURES = {
     "x86_64": ("SCMP_ARCH_X86_64", "SCMP_ARCH_X86"),
     "aarch64": ("SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"),
     "riscv64": ("SCMP_ARCH_RISCV64",),
 }
-#: What `security_opt` says for no filter at all.
+#: The `security_opt` value that disables filtering.
 UNCONFINED = "unconfined"
 MAX_PROFILE_BYTES = 128 << 10
 MAX_RULES = 4096
@@ -34,32 +33,32 @@ MAX_NAMES = 2048
 
 @dataclass(frozen=True)
 class Host:
-    """What conditions are about: uname(2)'s machine, and the kernel's version as (major, minor)."""
+    """The host properties that conditions test: the uname(2) machine and the kernel version as (major, minor)."""
 
     machine: str
     kernel: tuple[int, int]
 
     @classmethod
     def here(cls) -> Host:
-        """This host."""
+        """Returns the local host."""
         system = os.uname()
         return cls.of(system.machine, system.release)
 
     @classmethod
     def of(cls, machine: str, release: str) -> Host:
-        """The host that uname(2) describes; a release without a version counts as 0.0."""
+        """Builds a host from uname(2) fields. An unparsable release counts as 0.0."""
         found = re.match(r"(\d+)\.(\d+)", release)
         return cls(machine, (int(found[1]), int(found[2])) if found else (0, 0))
 
 
 def read_profile(text: str, path: str = "seccomp") -> dict[str, object]:
-    """Read a profile's JSON.
+    """Parses a profile.
 
     Raises:
-        InvalidConfig: it is too large, no JSON or no object.
+        InvalidConfig: The text is too large or is not a JSON object.
     """
     if len(text) > MAX_PROFILE_BYTES:
-        raise InvalidConfig(path, f"a profile of {len(text)} bytes; the limit is {MAX_PROFILE_BYTES}")
+        raise InvalidConfig(path, f"the profile has {len(text)} bytes; the limit is {MAX_PROFILE_BYTES}")
     try:
         profile = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -70,17 +69,17 @@ def read_profile(text: str, path: str = "seccomp") -> dict[str, object]:
 
 
 def own_architectures(machine: str) -> list[str]:
-    """The architectures whose programs a machine runs, its own first."""
+    """Returns the architectures that a machine can run, starting with the native one."""
     return list(_ARCHITECTURES[machine])
 
 
 def resolve_profile(
     profile: Mapping[str, object], capabilities: Collection[str], host: Host, path: str = "seccomp"
 ) -> dict[str, Any]:
-    """The `linux.seccomp` that a profile means for a container with these capabilities on this host.
+    """Returns the `linux.seccomp` for a container with these capabilities on this host.
 
     Raises:
-        InvalidConfig: naming the place in the profile.
+        InvalidConfig: The profile is invalid.
     """
     top = ConfigReader(profile, path)
     resolved: dict[str, Any] = {"defaultAction": top.text("defaultAction")}
@@ -98,7 +97,7 @@ def resolve_profile(
 
 def _architectures(top: ConfigReader, host: Host) -> list[str]:
     if top.has("archMap") and top.has("architectures"):
-        raise top.fail("archMap", "cannot stand beside architectures")
+        raise top.fail("archMap", "cannot be combined with architectures")
     if not top.has("archMap"):
         return top.texts("architectures", 32) or own_architectures(host.machine)
     own = own_architectures(host.machine)
@@ -113,7 +112,7 @@ def _architectures(top: ConfigReader, host: Host) -> list[str]:
 
 def _rule(rule: ConfigReader) -> dict[str, Any]:
     if rule.has("name") and rule.has("names"):
-        raise rule.fail("name", "cannot stand beside names")
+        raise rule.fail("name", "cannot be combined with names")
     names = [rule.text("name")] if rule.has("name") else rule.texts("names", MAX_NAMES)
     if not names:
         raise rule.fail("names", "must name at least one system call")
@@ -138,7 +137,7 @@ def _argument(entry: ConfigReader) -> dict[str, Any]:
 
 
 def _holds(rule: ConfigReader, capabilities: Collection[str], host: Host) -> bool:
-    """Whether a rule's conditions are met; all that it includes must be, and nothing that it excludes."""
+    """Returns whether all of a rule's `includes` and none of its `excludes` match."""
     includes, excludes = rule.reader("includes"), rule.reader("excludes")
     wanted, unwanted = includes.texts("caps", 64), excludes.texts("caps", 64)
     here = _GO_ARCHITECTURE[host.machine]

@@ -1,4 +1,4 @@
-"""The OCI command line: containers made from bundles for other engines, without a daemon.
+"""A daemonless OCI runtime that runs bundles for other container engines.
 
-It shares with the supervisor what touches the kernel (`kernel`, `child`, `cgroups`) and what reads configs (`config`).
+It shares `child`, `cgroups` and `config` with the supervisor.
 """

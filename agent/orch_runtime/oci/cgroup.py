@@ -1,4 +1,4 @@
-"""The control group of a container of the OCI command line, where its caller wants it, with all of the resources."""
+"""The cgroup of an OCI container, at the path that the config requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _EXTRA_V1 = ("cpuset", "hugetlb", "net_cls", "net_prio")
-# What runtimes allow beside the config's own rules: OCI config-linux, "Default Devices", consoles and terminals.
+# Devices that are always allowed (OCI config-linux, "Default Devices"), including consoles and terminals.
 _DEFAULT_DEVICES = (
     "allow c *:* m", "allow b *:* m", "allow c 1:3 rwm", "allow c 1:5 rwm", "allow c 1:7 rwm", "allow c 1:8 rwm",
     "allow c 1:9 rwm", "allow c 5:0 rwm", "allow c 5:1 rwm", "allow c 5:2 rwm", "allow c 136:* rwm",
@@ -28,7 +28,7 @@ _REMOVE_TIMEOUT_S = 10.0
 
 
 def _without_zeroes(resources: Mapping[str, object]) -> dict[str, Any]:
-    """Drop zero figures: engines send them for "not set"."""
+    """Drops zero values, which engines send for unset fields."""
     cleaned: dict[str, Any] = dict(resources)
     for key in ("cpu", "memory"):
         value = cleaned.get(key)
@@ -45,7 +45,7 @@ def _pid_namespace(pid: int) -> int:
 
 
 class ContainerCgroup:
-    """One container's group; `path` is absolute below the mount points, or "" where there is to be none."""
+    """A container's cgroup. `path` starts at the root of the hierarchy and is empty if the container has no cgroup."""
 
     def __init__(self, path: str, first_process: int = 0) -> None:
         parent, _, self._name = path.rstrip("/").rpartition("/")
@@ -57,17 +57,17 @@ class ContainerCgroup:
 
             self._name = "container"
             self.backend = NoCgroups()
-            # In our own pid namespace everybody would count as the container's.
+            # If the container shares our PID namespace, the namespace does not identify its processes.
             self._is_alone = bool(first_process) and _pid_namespace(first_process) != _pid_namespace(os.getpid())
             if self._is_alone:
                 self.backend.adopt(self._name, first_process)
             return
         if not self._name or ".." in path.split("/"):
-            raise InvalidConfig("linux.cgroupsPath", f"{path!r} must name a group below the root, without '..'")
+            raise InvalidConfig("linux.cgroupsPath", f"{path!r} must name a cgroup below the root, without '..'")
         self.backend = open_hierarchy(parent, _EXTRA_V1)
 
     def create(self) -> None:
-        """Make the group; on v1 its cpuset has to be filled before a process may enter."""
+        """Creates the cgroup. On v1, also populates its cpuset so that processes can join it."""
         self.backend.create(self._name)
         cpuset = self.folder("cpuset")
         if self.backend.version == 1 and cpuset:
@@ -76,23 +76,23 @@ class ContainerCgroup:
             fill_cpuset(cpuset, cpuset.removesuffix(self.path))
 
     def folder(self, controller: str) -> str:
-        """Return the group's folder in a controller's hierarchy, "" where there is none."""
+        """Returns the cgroup's directory for a controller, or an empty string if there is none."""
         return self.backend.folder(controller, self._name)
 
     def join_paths(self) -> list[str]:
-        """Return the folders a process enters by writing to their cgroup.procs."""
+        """Returns the cgroup directories that a process must join."""
         return self.backend.exec_paths(self._name)
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Return what to mount at /sys/fs/cgroup, as CgroupBackend has it."""
+        """Returns the mounts for /sys/fs/cgroup, in the format of `CgroupBackend.container_mounts`."""
         return self.backend.container_mounts()
 
     def apply(self, resources: Mapping[str, object], *, new: bool) -> list[str]:
-        """Set `linux.resources`; a new group also gets the default devices. Returns warnings.
+        """Applies `linux.resources` and returns any warnings. A new cgroup also gets the default device rules.
 
         Raises:
-            InvalidConfig: naming the JSON path.
-            KernelError: naming the file and the value that the kernel refused.
+            InvalidConfig: A field is invalid.
+            KernelError: The kernel rejected a value.
         """
         cleaned = _without_zeroes(resources)
         limits = read_limits(ConfigReader(cleaned, "linux.resources", []))
@@ -115,13 +115,13 @@ class ContainerCgroup:
         return warnings
 
     def processes(self) -> list[int]:
-        """Return the processes in the group and below; without a group those of the container's own pid namespace."""
+        """Returns the PIDs in the cgroup or, without a cgroup, in the container's own PID namespace."""
         if not self.path and not self._is_alone:
             return []
         return self.backend.processes(self._name)
 
     def oom_kills(self) -> int:
-        """Return how many of its processes were killed for want of memory."""
+        """Returns the number of OOM kills in the cgroup."""
         return self.backend.oom_kills(self._name)
 
     def watch_oom(self) -> int:
@@ -129,15 +129,15 @@ class ContainerCgroup:
         return self.backend.watch_oom(self._name) if self.backend.version == 1 else -1
 
     def kill(self) -> None:
-        """SIGKILL every process, frozen or not."""
+        """Kills every process, even if the cgroup is frozen."""
         self.backend.kill(self._name)
 
     def freeze(self, *, frozen: bool) -> None:
-        """Freeze or thaw."""
+        """Freezes or thaws the cgroup."""
         self.backend.freeze(self._name, frozen=frozen)
 
     def thaw_elsewhere(self, pid: int) -> None:
-        """Thaw the freezer group (v1) that a process has been moved to: no kill ends a frozen process there."""
+        """Thaws the v1 freezer cgroup that a process has been moved to, because SIGKILL has no effect while frozen."""
         own = self.folder("freezer") if self.backend.version == 1 else ""
         if not own:
             return
@@ -147,7 +147,7 @@ class ContainerCgroup:
                 write_file(f"{own.removesuffix(self.path)}{path}/freezer.state", "THAWED")
 
     def frozen(self) -> bool:
-        """Tell whether the group is frozen."""
+        """Returns whether the cgroup is frozen."""
         if self.backend.version == 1:
             return read_file(f"{self.folder('freezer')}/freezer.state").strip() in ("FROZEN", "FREEZING")
         if not self.path:
@@ -155,31 +155,31 @@ class ContainerCgroup:
         return read_file(f"{self.folder('')}/cgroup.freeze").strip() == "1"
 
     def stats(self) -> dict[str, int]:
-        """Return usage figures."""
+        """Returns the cgroup's resource usage."""
         return self.backend.stats(self._name)
 
     def remove(self) -> None:
-        """Remove the group, waiting while the kernel still holds it.
+        """Removes the cgroup, retrying while it is busy.
 
         Raises:
-            SupervisorRefused: it is not empty after 10 s.
+            SupervisorRefused: It is still busy after 10 seconds.
         """
         deadline = time.monotonic() + _REMOVE_TIMEOUT_S
         pause = 0.001
         while not self.backend.remove(self._name):
             if time.monotonic() > deadline:
                 raise SupervisorRefused(
-                    f"cgroup {self.path} is still in use: end the processes {self.processes()} first"
+                    f"cgroup {self.path} is still in use; stop the processes {self.processes()} first"
                 )
             time.sleep(pause)
             pause = min(pause * 2, 0.05)
 
 
 def read_extra_writes(resources: Mapping[str, object], version: int) -> list[tuple[str, str, str]]:
-    """Return (controller, file, value) of the resources that only the OCI command line sets.
+    """Returns (controller, file, value) for the resources that only the OCI command supports.
 
     Raises:
-        InvalidConfig: naming the JSON path.
+        InvalidConfig: A field is invalid.
     """
     return _writes_v1(resources) if version == 1 else _writes_v2(resources)
 

@@ -1,7 +1,7 @@
-"""`tmpcopyup` (crun's and podman's mount option): a new tmpfs begins with what the rootfs has at its place.
+"""The `tmpcopyup` mount option of crun and Podman, which fills a new tmpfs with the files that it covers.
 
-Everything is opened by name below an open folder, and no link is followed: whoever changes the rootfs meanwhile cannot
-have files of the host copied.
+Files are opened relative to a directory descriptor and symlinks are never followed, so a concurrent change to the
+rootfs cannot cause host files to be copied.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ def _copy(name: str, source_fd: int, place_fd: int) -> None:
     else:
         os.mknod(name, status.st_mode, status.st_rdev, dir_fd=place_fd)
     os.chown(name, status.st_uid, status.st_gid, dir_fd=place_fd)
-    os.chmod(name, stat.S_IMODE(status.st_mode), dir_fd=place_fd)  # after chown, which takes the set-user-ID bit
+    os.chmod(name, stat.S_IMODE(status.st_mode), dir_fd=place_fd)  # after chown, which clears the set-user-ID bit
 
 
 def copy_up(root_fd: int, target: str, tree: int) -> None:
-    """Copy what is at `target` below the rootfs into `tree`, a tmpfs that is mounted nowhere yet.
+    """Copies the contents of `target` in the rootfs into the detached tmpfs `tree`.
 
     Raises:
-        OSError: something cannot be copied, or changed meanwhile.
+        OSError: A file cannot be copied or changed during the copy.
     """
     source = open_existing(root_fd, target)
     if source < 0 or not mounts.is_directory(source):

@@ -1,4 +1,4 @@
-"""`exec`: one more program in a container that runs, with its namespaces, group and confinement."""
+"""Implements `exec`: runs another program in a container's namespaces and cgroup, with the same confinement."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ _FILES = {"network": "net", "mount": "mnt"}
 
 @value
 class ExecRequest:
-    """What to run. `console` is a connected socket's descriptor, or -1.
+    """The parameters of an exec.
 
-    `own_mounts` tells whether the container has a mount namespace of its own; without, its root is only its process's.
-    `seccomp_config` is what the filter was compiled from; `subgroup` a group below the container's, or "".
+    `console` is a connected socket's descriptor, or -1. `own_mounts` is False if the container shares a mount
+    namespace, in which case its root is reachable only through its process. `seccomp_config` is the source of the
+    compiled filter. `subgroup` optionally names a child of the container's cgroup.
     """
 
     process: ProcessSpec
@@ -46,7 +47,7 @@ class ExecRequest:
 
 
 def _foreign_namespaces(pid: int) -> int:
-    """Return the flags of the namespaces of `pid` that are not ours."""
+    """Returns the clone flags for the namespaces in which `pid` differs from this process."""
     flags = 0
     for kind, flag in NAMESPACES.items():
         file = _FILES.get(kind, kind)
@@ -64,7 +65,7 @@ def _run_intermediate(  # noqa: PLR0917 -- called once, in a fork
 ) -> None:
     code = 1
     try:
-        # Before any of the container's processes can see us: /proc/PID of ours leads to the host's interpreter.
+        # Do this before the container can see us, because our /proc/PID exposes the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         keep_only(channel.fileno(), pidfd, *request.preserved, *([request.console] if request.console >= 0 else []))
         if request.process.first_processors:
@@ -133,7 +134,7 @@ def _run_program(
 
 
 def _await_program(channel: _socket.socket, request: ExecRequest, record: ContainerRecord, pid: int) -> None:
-    """Wait until the program runs, which is when the channel closes; what a child says after it was ready is raised."""
+    """Waits for the channel to close on execve, and raises any error that the child reports instead."""
     data, rights, _, _ = channel.recvmsg(65536, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
     if rights:
         from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
@@ -145,21 +146,21 @@ def _await_program(channel: _socket.socket, request: ExecRequest, record: Contai
 
 
 def _below(folders: list[str], subgroup: str) -> list[str]:
-    """Return the folders of a group that the container made below its own, where there is one."""
+    """Returns the directories of a child cgroup, falling back to the container's in hierarchies that lack it."""
     if ".." in subgroup.split("/"):
-        raise InvalidConfig("--cgroup", f"{subgroup!r} must be below the container's group")
+        raise InvalidConfig("--cgroup", f"{subgroup!r} must be below the container's cgroup")
     below = [f"{folder}/{subgroup}" if os.path.isdir(f"{folder}/{subgroup}") else folder for folder in folders]
     if below == folders:
-        raise InvalidConfig("--cgroup", f"the container has no group {subgroup!r}")
+        raise InvalidConfig("--cgroup", f"the container has no cgroup {subgroup!r}")
     return below
 
 
 def execute_in(record: ContainerRecord, request: ExecRequest) -> int:
-    """Run a program in a container; returns its pid (a child of ours) once it is executed.
+    """Starts a program in a container as a child of this process, and returns its PID.
 
     Raises:
-        StartFailed: it cannot be executed.
-        WrongState: the container's first process is gone.
+        StartFailed: The program cannot be executed.
+        WrongState: The container has stopped.
     """
     pidfd = open_process(record)
     if pidfd < 0:
@@ -175,7 +176,7 @@ def execute_in(record: ContainerRecord, request: ExecRequest) -> int:
     ours.settimeout(_SETUP_TIMEOUT_S)
     pid = 0
     try:
-        # The two processes speak over one channel: which comes first is chance.
+        # Both processes write to the same channel, in either order.
         ready = False
         while not (pid and ready):
             data = receive(ours)

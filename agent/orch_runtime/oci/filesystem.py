@@ -1,7 +1,7 @@
-"""A container's file systems, put together in its own mount namespace below the rootfs, then made the root.
+"""Assembles an OCI container's mounts in a new mount namespace and switches to its root.
 
-Every target is resolved beneath the rootfs by openat2 (RESOLVE_IN_ROOT) and mounts are attached by descriptor: no
-symbolic link of an image, and no program racing with us in a shared volume, leads a mount elsewhere.
+Every target is resolved inside the rootfs with openat2 (RESOLVE_IN_ROOT), and mounts are attached by descriptor.
+Neither a symlink in the image nor a race in a shared volume can redirect a mount.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def _parent_mount(path: str) -> str:
 
 
 def enter_rootfs(spec: ContainerSpec) -> int:
-    """Separate this mount namespace from the host's and mount the rootfs on itself; returns its root's descriptor."""
+    """Sets this namespace's mount propagation, bind-mounts the rootfs on itself and returns the new mount."""
     separation = spec.rootfs_propagation or (mounts.MS_SLAVE | mounts.MS_REC)
     if separation & _UNBINDABLE:
-        # The rootfs could not be cloned out of such mounts; the root becomes one at the end.
+        # The rootfs cannot be cloned from an unbindable mount. `change_root` sets this flag later.
         separation = separation & ~_UNBINDABLE | mounts.MS_PRIVATE
     mounts.mount("", "/", "", separation)
     # pivot_root refuses a root whose parent mount is shared.
@@ -54,19 +54,19 @@ def enter_rootfs(spec: ContainerSpec) -> int:
     os.close(place)
     if not spec.rootfs_propagation & 1 << 20:
         mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_PRIVATE, name="rootfs")
-    # The mount's own root: the path may lead below, to what it covers.
+    # Return the mount's descriptor, because the path might resolve to the directory underneath.
     return tree
 
 
 def open_bind(mount: OciMount, spec: ContainerSpec) -> int:
-    """Open a bind mount's source as a detached tree, with its owners mapped where that is asked for."""
+    """Opens a bind mount's source as a detached tree, idmapped if requested."""
     tree = _bind_tree(mount)
     if mount.idmap:
         from orch_runtime.id_maps import open_mapped_namespace  # noqa: PLC0415 -- hardly any mount asks for it
 
         users, groups = mount.uid_maps or spec.uid_maps, mount.gid_maps or spec.gid_maps
         if not users:
-            raise SetupFailed(f"mount {mount.target}: {mount.idmap} needs maps of its own, or a user namespace")
+            raise SetupFailed(f"mount {mount.target}: {mount.idmap} needs its own ID mappings or a user namespace")
         namespace = open_mapped_namespace(users, groups)
         mounts.map_mount_ids(
             tree, namespace, recursive=mount.idmap == "ridmap", name=f"{mount.idmap} of {mount.target}"
@@ -76,9 +76,12 @@ def open_bind(mount: OciMount, spec: ContainerSpec) -> int:
 
 
 def open_ahead(spec: ContainerSpec) -> dict[int, int]:
-    """Open what the container's own process could not: sources for a user namespace, mapped ones, devices.
+    """Opens the mounts that the container's process would lack the privileges to open.
 
-    Returns the descriptors by the mounts' positions. To be called as who is asked for the container.
+    These are idmapped mounts and, with a user namespace, bind sources and /dev. Call this before forking.
+
+    Returns:
+        Detached mounts by their index in `spec.mounts`.
     """
     new_users = "user" in spec.new_namespaces and os.geteuid() == 0
     other_users = new_users or (os.geteuid() == 0 and any(kind == "user" for kind, _ in spec.joined_namespaces))
@@ -92,7 +95,7 @@ def open_ahead(spec: ContainerSpec) -> dict[int, int]:
 
 
 def _open_dev(mount: OciMount, spec: ContainerSpec) -> int:
-    """Make the /dev of a container with a user namespace, with its devices: inside, the kernel makes none."""
+    """Creates and populates /dev for a container with a user namespace, inside which mknod is denied."""
     from orch_runtime.id_maps import outside_id  # noqa: PLC0415 -- most containers have the host's users
 
     tree = mounts.detached_filesystem(
@@ -119,7 +122,7 @@ def _bind_tree(mount: OciMount) -> int:
     except KernelError as error:
         if error.number != errno.EINVAL or mount.recursive_bind:
             raise
-    # A mount locked by a less privileged namespace cannot be copied without those on top of it.
+    # In a less privileged namespace, a mount with locked submounts can only be cloned recursively.
     return mounts.open_tree(mounts.AT_FDCWD, mount.source, mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
 
 
@@ -149,7 +152,7 @@ def _settle(tree: int, mount: OciMount) -> None:
 def _mount_cgroups(
     mount: OciMount, root_fd: int, controllers: list[tuple[str, str]], group: str, *, own_namespace: bool
 ) -> None:
-    """Mount the container's view of its groups: by a cgroup namespace where it has one, else its folders bound."""
+    """Mounts the container's cgroups, using its cgroup namespace if it has one and bind mounts otherwise."""
     if not controllers:
         empty = mounts.detached_filesystem("tmpfs", [("mode", "755"), ("size", "4k")], _HARDENED)
         _attach(empty, mount, root_fd)
@@ -183,7 +186,7 @@ def _mount_cgroups(
 
 
 def _mode_of(root_fd: int, target: str) -> list[tuple[str, str]]:
-    """Return the option that gives a tmpfs the permissions of the folder that it covers, as runc has it."""
+    """Returns the option that gives a tmpfs the mode of the directory it covers, as runc does."""
     fd = open_existing(root_fd, target)
     if fd < 0:
         return []
@@ -194,22 +197,22 @@ def _mode_of(root_fd: int, target: str) -> list[tuple[str, str]]:
 
 def _filesystem(mount: OciMount, root_fd: int) -> int:
     try:
-        # The source is only a name here, which mountinfo shows.
+        # The source is only a label for mountinfo.
         named = [("source", mount.source)] if mount.source else []
         if mount.kind == "tmpfs" and "mode" not in dict(mount.options):
             named += _mode_of(root_fd, mount.target)
         return mounts.detached_filesystem(mount.kind, [*named, *mount.options], mount.set_attributes & ~0x200000)
     except KernelError as error:
-        # A user namespace may show no sysfs of a network namespace that is not its own: the host's is bound instead.
+        # A user namespace cannot mount sysfs unless it owns the network namespace. Bind the host's /sys instead.
         if mount.kind != "sysfs" or error.number != errno.EPERM:
             raise
     return mounts.open_tree(mounts.AT_FDCWD, "/sys", mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
 
 
 def _made_now(tree: int) -> int:
-    """Return a copy of a detached mount where the kernel makes one (6.15), else the mount itself.
+    """Returns a fresh clone of a detached mount, or the mount itself before Linux 6.15.
 
-    /proc/PID/mountinfo lists mounts in the order of their making, which is to be that of the config.
+    /proc/PID/mountinfo lists mounts in creation order, which should match the config.
     """
     try:
         copy = mounts.open_tree(tree, "", mounts.OPEN_TREE_CLONE | mounts.AT_EMPTY_PATH | mounts.AT_RECURSIVE)
@@ -222,7 +225,7 @@ def _made_now(tree: int) -> int:
 def mount_all(
     spec: ContainerSpec, root_fd: int, controllers: list[tuple[str, str]], group: str, ahead: Mapping[int, int]
 ) -> None:
-    """Mount everything that the config lists, in its order; `ahead` is what open_ahead returned."""
+    """Mounts the config's mounts in order. `ahead` is the result of `open_ahead`."""
     own_cgroups = "cgroup" in spec.new_namespaces or any(kind == "cgroup" for kind, _ in spec.joined_namespaces)
     for position, mount in enumerate(spec.mounts):
         if mount.kind in ("cgroup", "cgroup2"):
@@ -230,7 +233,7 @@ def mount_all(
             continue
         if position in ahead:
             tree = _made_now(ahead[position])
-            # As if it had been opened here, where all mounts are slaves of the host's.
+            # Match the mounts opened in this namespace, which are slaves of the host's.
             mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_SLAVE, recursive=True, name=mount.target)
         else:
             tree = open_bind(mount, spec) if mount.kind == "bind" else _filesystem(mount, root_fd)
@@ -254,7 +257,7 @@ def _wanted_devices(spec: ContainerSpec) -> dict[str, tuple[Any, ...]]:
 
 
 def make_devices(spec: ContainerSpec, root_fd: int) -> None:
-    """Make the default devices, the config's own, and the usual links (OCI runtime-linux, "Dev symbolic links")."""
+    """Creates the default and configured devices and the standard links (OCI runtime-linux, "Dev symbolic links")."""
     for path, device in _wanted_devices(spec).items():
         try:
             make_device(root_fd, list(device))
@@ -278,7 +281,7 @@ def make_devices(spec: ContainerSpec, root_fd: int) -> None:
 
 
 def _replace_ptmx(dev_fd: int, target: str) -> None:
-    """Make /dev/ptmx lead to the container's own devpts, but leave one that was mounted there."""
+    """Points /dev/ptmx at the container's devpts, unless it is a mount point."""
     try:
         os.unlink("ptmx", dir_fd=dev_fd)
         os.symlink(target, "ptmx", dir_fd=dev_fd)
@@ -287,7 +290,7 @@ def _replace_ptmx(dev_fd: int, target: str) -> None:
 
 
 def _bind_device(root_fd: int, path: str) -> None:
-    """Bind the host's device where nodes cannot be made: in user namespaces."""
+    """Bind-mounts a host device, for user namespaces in which mknod is denied."""
     tree = open_host_device(path)
     fd = mounts.open_target(root_fd, path, directory=False)
     mounts.move_mount_fd(tree, fd, path)
@@ -296,10 +299,10 @@ def _bind_device(root_fd: int, path: str) -> None:
 
 
 def open_null() -> int:
-    """Open the host's /dev/null as a read-only tree to mask files with; to be called before the change of root.
+    """Opens the host's /dev/null as a read-only mount for masking files. Call this before changing the root.
 
     Raises:
-        SetupFailed: it is something else, which the container could read or write.
+        SetupFailed: /dev/null is not the null device, so the container could read or write through it.
     """
     tree = mounts.open_tree(mounts.AT_FDCWD, "/dev/null", mounts.OPEN_TREE_CLONE)
     status = os.fstat(tree)
@@ -310,7 +313,7 @@ def open_null() -> int:
 
 
 def restrict(spec: ContainerSpec, root_fd: int) -> None:
-    """Mask paths and make paths read-only; those that do not exist are left alone."""
+    """Applies the masked and read-only paths, skipping those that do not exist."""
     for path in spec.readonly:
         make_readonly(root_fd, path)
     for path in spec.masked:
@@ -327,11 +330,11 @@ def restrict(spec: ContainerSpec, root_fd: int) -> None:
 
 
 def change_root(spec: ContainerSpec, root_fd: int, *, pivot: bool) -> None:
-    """Make the rootfs the root; without pivot_root the host's tree stays mounted, out of reach of names."""
+    """Switches to the rootfs. Without `pivot`, the host's tree stays mounted but is unreachable by path."""
     os.fchdir(root_fd)
     if pivot:
         mounts.pivot_root(".", ".")
-        # The old root lies on top of ".": its unmounting must not reach the host.
+        # The old root is stacked on ".". Its unmount must not propagate to the host.
         mounts.mount("", ".", "", mounts.MS_SLAVE | mounts.MS_REC)
         mounts.unmount(".")
         os.chdir("/")
@@ -352,16 +355,16 @@ def change_root(spec: ContainerSpec, root_fd: int, *, pivot: bool) -> None:
 
 
 def return_to_mounts(namespace_fd: int) -> int:
-    """Go back to a mount namespace that is not the container's own, with the root that was put together here.
+    """Joins a shared mount namespace while keeping the assembled root as a detached tree.
 
-    For containers without a mount namespace of their own: nothing of theirs is mounted where others see it, and it all
-    goes with their first process.
+    This is for containers without their own mount namespace. Their mounts stay invisible to other processes and
+    disappear when the container exits.
 
     Returns:
-        The descriptor of the mount tree, which must stay open while the container runs: see `mount_holder`.
+        The descriptor of the tree, which `mount_holder` keeps open while the container runs.
     """
     tree = mounts.open_tree(mounts.AT_FDCWD, "/", mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
-    process.setns(namespace_fd, process.CLONE_NEWNS, "the mount namespace, in which this container is to run")
+    process.setns(namespace_fd, process.CLONE_NEWNS, "the container's mount namespace")
     os.fchdir(tree)
     os.chroot(".")
     os.chdir("/")
@@ -370,5 +373,5 @@ def return_to_mounts(namespace_fd: int) -> int:
 
 
 def make_folder(root_fd: int, path: str) -> None:
-    """Make a folder beneath the root where it is missing."""
+    """Creates a directory in the rootfs if it does not exist."""
     os.close(mounts.open_target(root_fd, path, directory=True))

@@ -1,7 +1,7 @@
-"""Compiled filters of system calls, kept below `--root`: compiling a usual profile takes longer than a container.
+"""An on-disk cache of compiled seccomp filters. Compiling a typical profile takes longer than a container start.
 
-Engines give all of their containers one profile. A file is named for what it was compiled from; it goes with the state
-folder, at the next start of the host at the latest, and with it what an older libseccomp did not know.
+Engines usually use one profile for all containers. Files are named by a hash of the profile and live in the state
+directory, so a reboot discards filters compiled by an older libseccomp.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _MOST = 64
 
 
 def _key(document: Mapping[str, object]) -> str:
-    # Of this Python's own marshal, which is quick: another version of it has other files.
+    # marshal is fast, but its format depends on the Python version, so the version is part of the key.
     given = marshal.dumps((sys.hexversion, document), 2)  # type: ignore[arg-type]  # plain JSON data
     return blake2b(given, digest_size=32).hexdigest()
 
@@ -50,11 +50,11 @@ def _write(folder: str, name: str, program: bytes, flags: int) -> None:
 
 
 def filter_of(document: Mapping[str, object], root: str) -> tuple[bytes, int]:
-    """Return `linux.seccomp` as compile_filter does, compiled only if `root` has no such filter yet.
+    """Returns the compiled filter for `linux.seccomp`, from the cache in `root` if possible.
 
     Raises:
-        InvalidConfig: naming the JSON path.
-        Refused: libseccomp is not installed.
+        InvalidConfig: The filter is invalid.
+        SupervisorRefused: libseccomp is not installed.
     """
     folder, name = f"{root}/{_FOLDER}", _key(document)
     found = _read(f"{folder}/{name}")
@@ -65,5 +65,5 @@ def filter_of(document: Mapping[str, object], root: str) -> tuple[bytes, int]:
         try:
             _write(folder, name, *found)
         except OSError:
-            return found  # another process tidied up, or there is no room: the next one compiles it again
+            return found  # a concurrent eviction or a full disk; caching is optional
     return found

@@ -1,4 +1,4 @@
-"""Hooks: programs of the caller's at points of a container's life (OCI config.md, "POSIX-platform Hooks")."""
+"""Runs container life cycle hooks (OCI config.md, "POSIX-platform Hooks")."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _POLL_S = 0.005
 
 
 def _wait(pid: int, deadline: float) -> int | None:
-    """Wait for a child until the deadline; None when it has not ended by then."""
+    """Returns a child's exit code, or None if it is still running at the deadline."""
     pause = 0.0005
     while True:
         done, status = os.waitpid(pid, os.WNOHANG)
@@ -32,7 +32,7 @@ def _wait(pid: int, deadline: float) -> int | None:
 
 
 def _run(hook: Hook, document: bytes) -> str:
-    """Run one hook with the state on its standard input; returns why it failed, "" if it did not."""
+    """Runs a hook with the state on standard input. Returns the failure reason, or an empty string on success."""
     reader, writer = os.pipe2(os.O_CLOEXEC)
     pid = os.fork()
     if pid == 0:
@@ -50,7 +50,7 @@ def _run(hook: Hook, document: bytes) -> str:
     os.close(reader)
     deadline = time.monotonic() + (hook.timeout_s or DEFAULT_TIMEOUT_S)
     try:
-        # A state is smaller than a pipe, so that this does not wait for the hook to read.
+        # The state fits in the pipe's buffer, so this does not block.
         os.write(writer, document)
     except BrokenPipeError:
         pass
@@ -63,15 +63,15 @@ def _run(hook: Hook, document: bytes) -> str:
         except ProcessLookupError:
             pass
         os.waitpid(pid, 0)
-        return f"to end within {hook.timeout_s or DEFAULT_TIMEOUT_S} s"
+        return f"to finish within {hook.timeout_s or DEFAULT_TIMEOUT_S} s"
     return "" if code == 0 else f"with exit code {code}"
 
 
 def run_hooks(hooks: Sequence[Hook], state: bytes, stage: str) -> None:
-    """Run hooks in order, each with the state document on its standard input; the first that fails ends it.
+    """Runs hooks in order with the state on standard input, stopping at the first failure.
 
     Raises:
-        StartFailed: naming stage, hook and reason.
+        StartFailed: A hook failed or timed out.
     """
     for hook in hooks:
         reason = _run(hook, state[:65536])
@@ -80,7 +80,7 @@ def run_hooks(hooks: Sequence[Hook], state: bytes, stage: str) -> None:
 
 
 def run_hooks_leniently(hooks: Sequence[Hook], state: bytes, stage: str) -> list[str]:
-    """Run hooks whose failure is only logged (poststart, poststop); returns the warnings."""
+    """Runs all hooks and returns their failures as warnings."""
     warnings = []
     for hook in hooks:
         try:

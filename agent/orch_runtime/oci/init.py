@@ -1,8 +1,11 @@
-"""A container's first process from clone3 to execve, for the OCI command line.
+"""The init process of an OCI container, from clone3 to execve.
 
-It talks with `create` over a SOCK_SEQPACKET pair: up `H` namespaces are there (time for the caller's hooks), `R` ready,
-`E` failed; down `M` the id maps are written, `G` with the state document: go on. Then it waits on the listening socket
-for `start`, whose connection ends without a word when the program runs.
+It communicates with `create` over a SOCK_SEQPACKET pair. It sends `H` (namespaces exist, run the hooks), `T` (a mount
+tree to hold), `R` (ready) or `E` (failed). It receives `M` (ID maps are written) and `G` (continue, with the state
+document).
+
+It then waits for `start` to connect to the listening socket. That connection closes without a message when the program
+is executed.
 """
 
 from __future__ import annotations
@@ -30,10 +33,10 @@ HOOKS, READY, FAILED, MAPPED, GO, TREE = b"H", b"R", b"E", b"M", b"G", b"T"
 
 @value
 class Setup:
-    """What the new process inherits. `console` is a connected socket's descriptor, or -1.
+    """The state that the new process inherits.
 
-    `shared_mounts` is the mount namespace that the container is to run in, -1 if it has its own; `binds` are sources
-    that were opened ahead.
+    `console` is a connected socket's descriptor, or -1. `shared_mounts` is the mount namespace to join, or -1 if the
+    container has its own. `binds` holds the mounts that the parent opened in advance.
     """
 
     spec: ContainerSpec
@@ -52,7 +55,7 @@ class Setup:
 
 
 def report(channel: _socket.socket, error: BaseException) -> int:
-    """Send why it failed; returns the exit code a shell would give."""
+    """Sends an error report and returns the exit code to use."""
     code = error.exit_code if isinstance(error, (SetupFailed, StartFailed)) else 1
     known = isinstance(error, (SetupFailed, StartFailed, KernelError))
     message = str(error) if known else f"{type(error).__name__}: {error}"
@@ -64,15 +67,15 @@ def report(channel: _socket.socket, error: BaseException) -> int:
 
 
 def failure_of(data: bytes) -> StartFailed:
-    """Return what `report` sent."""
+    """Decodes an error report."""
     document = read_json(data[1:].decode())
     return StartFailed(document["message"], document["exit_code"])
 
 
 def _join(joined: tuple[tuple[str, str], ...]) -> None:
-    """Enter namespaces by path: those of the host's owner first, those that only the user namespace owns after it.
+    """Joins namespaces by path. Any that cannot be joined at first are retried after joining the user namespace.
 
-    A mount namespace comes last of all, once the container's files are put together: see filesystem.return_to_mounts.
+    The mount namespace is joined later, once the root has been assembled.
     """
     opened = {kind: (os.open(path, os.O_RDONLY | os.O_CLOEXEC), path) for kind, path in joined if kind != "mount"}
     late = []
@@ -98,21 +101,21 @@ def _set_time_offsets(offsets: tuple[tuple[str, int, int], ...]) -> None:
 
 
 def clone_flags(spec: ContainerSpec) -> int:
-    """Return the flags of clone3 for the namespaces that a container gets at birth."""
-    flags = kernel.CLONE_NEWNS  # in any case, to put its files together
+    """Returns the clone3 flags for the container's new namespaces."""
+    flags = kernel.CLONE_NEWNS  # always needed to assemble the root
     for kind in spec.new_namespaces - {"cgroup", "time"}:
         flags |= NAMESPACES[kind]
     return flags
 
 
 def _close_others(setup: Setup) -> None:
-    """Close what is not the container's: what it sees of us may not lead to the host, or to other containers."""
+    """Closes descriptors that could give the container access to the host or to other containers."""
     keep = {setup.channel.fileno(), setup.listener.fileno(), *setup.preserved, *setup.binds.values()}
     keep_only(*keep, *(fd for fd in (setup.console, setup.shared_mounts) if fd >= 0))
 
 
 def run_intermediate(setup: Setup, join: list[str]) -> None:
-    """Enter what exists already, then make the container's process as a child of our own parent. Never returns."""
+    """Joins existing namespaces and forks the container's process as a sibling. Never returns."""
     code = 1
     try:
         spec = setup.spec
@@ -141,7 +144,7 @@ def _expect(channel: _socket.socket, word: bytes) -> bytes:
 
 
 def _become_root(spec: ContainerSpec) -> None:
-    """Take user 0 of the new or joined user namespace."""
+    """Switches to root in the container's user namespace, if it has one."""
     kinds = spec.new_namespaces | {kind for kind, _ in spec.joined_namespaces}
     if "user" in kinds:
         os.setresgid(0, 0, 0)
@@ -163,7 +166,7 @@ def _open_terminal(setup: Setup) -> list[int]:
 
 
 def give_streams(uid: int, gid: int) -> None:
-    """Make the program's user the owner of its standard streams, so that it can open /dev/stdout; not of devices."""
+    """Makes the user the owner of standard streams that are pipes or sockets, so that /dev/stdout can be opened."""
     import stat  # noqa: PLC0415 -- keeps the names of this file few
 
     for fd in range(3):
@@ -176,11 +179,11 @@ def give_streams(uid: int, gid: int) -> None:
 
 
 def run_container(setup: Setup) -> None:
-    """Become the container. Never returns; a failure goes to `create`, or once that has gone to `start`."""
+    """Sets up the container and executes its program. Never returns. Errors are reported to `create` or `start`."""
     channel, spec = setup.channel, setup.spec
     code = 1
     try:
-        _close_others(setup)  # also the namespaces that were joined
+        _close_others(setup)  # including those of joined namespaces
         _expect(channel, MAPPED)
         _become_root(spec)
         os.setsid()
@@ -216,7 +219,7 @@ def _run_hooks(spec: ContainerSpec, state: bytes, stage: str) -> None:
 
 
 def _load_modules(setup: Setup) -> None:
-    """Load what only some containers need, as long as the host's root is ours, and then nothing any more."""
+    """Imports optional modules while the host's root is still visible, then disables imports."""
     spec = setup.spec
     if spec.hooks:
         __import__("orch_runtime.oci.hooks")
@@ -237,7 +240,7 @@ def _prepare_files(setup: Setup, state: bytes) -> None:
         os.close(sysctl_fd)
     filesystem.restrict(spec, root_fd)
     if spec.rootfs_readonly:
-        # A working directory that is missing cannot be made once the root is read-only.
+        # Create the working directory before the root becomes read-only.
         filesystem.make_folder(root_fd, spec.process.plan["cwd"])
     _load_modules(setup)
     filesystem.change_root(spec, root_fd, pivot=setup.pivot)

@@ -1,4 +1,4 @@
-"""`create`: a container up to the point before its program is executed, from the caller's side."""
+"""The parent side of `create`, which sets up a container without starting its program."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ _MAX_CONFIG_BYTES = 16 << 20
 
 @value
 class CreateRequest:
-    """What the command line says of a new container.
+    """The command-line options for a new container.
 
-    `console` is a connected socket's descriptor, or -1; `notify` the host's socket for word of readiness, or "".
+    `console` is a connected socket's descriptor, or -1. `notify` is the host's NOTIFY_SOCKET, or empty.
     """
 
     id: str
@@ -48,10 +48,10 @@ class CreateRequest:
 
 
 def read_config(path: str) -> tuple[dict[str, Any], str]:
-    """Read a JSON object from a file of the caller's; returns it and its text.
+    """Reads a JSON object from a file and returns it with the original text.
 
     Raises:
-        InvalidConfig: it is not there, too large, or no JSON object.
+        InvalidConfig: The file is unreadable, too large or not a JSON object.
     """
     try:
         with open(path, encoding="utf-8") as file:
@@ -65,17 +65,17 @@ def read_config(path: str) -> tuple[dict[str, Any], str]:
     try:
         document = read_json(text)
     except (ValueError, RecursionError) as error:
-        raise InvalidConfig(path, f"is not JSON: {error}") from error
+        raise InvalidConfig(path, f"is not valid JSON: {error}") from error
     if not isinstance(document, dict):
         raise InvalidConfig(path, "must be a JSON object")
     return document, text
 
 
 def cgroup_path(spec_path: str, container_id: str) -> str:
-    """Return where the group goes: `linux.cgroupsPath`, or one of our own.
+    """Returns the container's cgroup path, from `linux.cgroupsPath` or a default.
 
-    Engines that leave groups to systemd write SLICE:PREFIX:NAME. systemd is not asked here, and what it does not know
-    of it may change within its slices; so such a group lies beside them.
+    Engines that use the systemd driver write SLICE:PREFIX:NAME. This runtime does not register cgroups with systemd,
+    which may alter unknown cgroups inside its slices. Such a cgroup is therefore created outside the slice.
     """
     if not spec_path:
         return f"/orch-runtime-{container_id}"
@@ -86,7 +86,7 @@ def cgroup_path(spec_path: str, container_id: str) -> str:
 
 
 def write_pid_file(path: str, pid: int) -> None:
-    """Write a pid file by rename, so that no reader sees half of it."""
+    """Writes a PID file atomically."""
     if path:
         temporary = f"{path}.orch-{os.getpid()}"
         with open(temporary, "w", encoding="ascii") as file:
@@ -95,7 +95,7 @@ def write_pid_file(path: str, pid: int) -> None:
 
 
 def preserved_descriptors(count: int) -> tuple[int, ...]:
-    """Return which of the descriptors 3 to 2 + count are open; to be called before we open any of our own."""
+    """Returns the open descriptors among the first `count` after stderr. Call this before opening any files."""
     opened = []
     for fd in range(3, 3 + count):
         try:
@@ -110,7 +110,7 @@ def _user_name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return str(uid)  # nobody has to have an account
+        return str(uid)  # the UID has no passwd entry
 
 
 def _listen(folder: str) -> _socket.socket:
@@ -123,7 +123,7 @@ def _listen(folder: str) -> _socket.socket:
 
 
 def _open_shared_mounts(spec: ContainerSpec) -> int:
-    """Open the mount namespace that the container is to share, by path or with us; -1 if it has its own."""
+    """Opens the mount namespace that the container shares. Returns -1 if it has its own."""
     if "mount" in spec.new_namespaces:
         return -1
     return os.open(dict(spec.joined_namespaces).get("mount", "/proc/self/ns/mnt"), os.O_RDONLY | os.O_CLOEXEC)
@@ -144,26 +144,26 @@ def _set_oom_score(pid: int, score: int | None) -> None:
 
 
 def receive(channel: _socket.socket) -> bytes:
-    """Receive one message of a child; its failure is raised here.
+    """Receives one message from a child.
 
     Raises:
-        StartFailed: the child failed, ended, or did not answer in time.
+        StartFailed: The child reported an error, exited or timed out.
     """
     try:
         data = channel.recv(65536)
     except TimeoutError as error:
-        raise StartFailed(f"the container's set-up did not end within {_SETUP_TIMEOUT_S:g} s", 1) from error
+        raise StartFailed(f"the container's set-up did not finish within {_SETUP_TIMEOUT_S:g} s", 1) from error
     except OSError:
         data = b""
     if data.startswith(init.FAILED):
         raise init.failure_of(data)
     if not data:
-        raise StartFailed("the container's first process was killed during set-up", 1)
+        raise StartFailed("the container's init process was killed during set-up", 1)
     return data
 
 
 def end_child(pid: int) -> None:
-    """Kill and reap a child of ours."""
+    """Kills and reaps a child process."""
     try:
         os.kill(pid, 9)
         os.waitpid(pid, 0)
@@ -172,7 +172,7 @@ def end_child(pid: int) -> None:
 
 
 class Launcher:
-    """Makes one container; whatever has been made is taken back when it fails."""
+    """The creation of one container, which is rolled back on failure."""
 
     def __init__(self, store: StateDirectory, request: CreateRequest) -> None:
         self._store = store
@@ -188,7 +188,7 @@ class Launcher:
         if self.spec.process.terminal and request.console < 0:
             raise InvalidConfig("process.terminal", "needs --console-socket, or `run` in the foreground")
         if not self.spec.process.terminal and request.console >= 0:
-            raise InvalidConfig("--console-socket", "has no meaning without process.terminal")
+            raise InvalidConfig("--console-socket", "requires process.terminal")
         self._seccomp = None
         if self.spec.seccomp is not None:
             from orch_runtime.oci.filter_cache import filter_of  # noqa: PLC0415 -- not every container has a filter
@@ -209,12 +209,14 @@ class Launcher:
             cgroup = ContainerCgroup(path)
             cgroup.create()
             if cgroup.processes():
-                raise InvalidConfig("linux.cgroupsPath", f"{path} has processes already: give each container its own")
+                raise InvalidConfig(
+                    "linux.cgroupsPath", f"{path} already has processes; give each container its own cgroup"
+                )
         except (RuntimeFailure, KernelError, OSError) as error:
             if isinstance(error, InvalidConfig) or not (os.geteuid() or in_user_namespace()):
                 raise
-            # As other runtimes have it: without root there is mostly no group to be had.
-            self.warnings.append(f"the container has no control group, and no limits: {error}")
+            # Like other runtimes, tolerate this for non-root users, who usually cannot create cgroups.
+            self.warnings.append(f"the container runs without a cgroup or limits: {error}")
             return ContainerCgroup("")
         return cgroup
 
@@ -233,10 +235,10 @@ class Launcher:
         )
 
     def create(self) -> ContainerRecord:
-        """Make the container, up to the point before its program is executed.
+        """Creates the container without starting its program.
 
         Raises:
-            RuntimeFailure: nothing is left of it.
+            RuntimeFailure, KernelError: Creation failed and was rolled back.
         """
         folder = self._store.make(self._request.id)
         try:
@@ -276,7 +278,7 @@ class Launcher:
         self._store.remove(self._request.id)
 
     def _clone(self, setup: init.Setup, cgroup: ContainerCgroup) -> int:
-        """Make the container's first process, a child of ours; it waits for word that its id maps are written."""
+        """Forks the container's init process, which waits until its ID maps are written. Returns its PID."""
         spec = self.spec
         if spec.joined_namespaces or "time" in spec.new_namespaces:
             middle = os.fork()
@@ -295,7 +297,7 @@ class Launcher:
 
     def _launch(self, folder: str, cgroup: ContainerCgroup) -> ContainerRecord:
         if os.geteuid() == 0:
-            # Before anything of the container's can see us: /proc/PID of ours leads to the host.
+            # Do this before the container can see us, because our /proc/PID exposes the host.
             kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         ours.settimeout(_SETUP_TIMEOUT_S)
@@ -333,7 +335,7 @@ class Launcher:
         ours.send(init.MAPPED)
         receive(ours)
         record = self._record(cgroup)
-        # OCI runtime.md, "State": created is what follows the making of the environment, and hooks come after that.
+        # OCI runtime.md, "State": a container is `created` once its environment exists, which is before the hooks run.
         state = write_json(oci_state(record, "created")).encode() if self.spec.hooks else b"{}"
         for stage in ("prestart", "createRuntime"):
             if stage in self.spec.hooks:

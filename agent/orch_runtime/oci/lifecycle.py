@@ -1,4 +1,4 @@
-"""`start`, `delete` and `update`: what happens to a container once it is created."""
+"""Implements `start`, `delete` and `update`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 _START_TIMEOUT_S = 300.0
 _END_TIMEOUT_S = 10.0
-_FAILED = b"E"  # as in oci.init, which is not needed here
+_FAILED = b"E"  # duplicates oci.init.FAILED to avoid importing that module
 
 
 def hooks_of(store: StateDirectory, record: ContainerRecord, stage: str) -> tuple[Hook, ...]:
-    """Return the hooks of a stage of a container that exists."""
+    """Returns an existing container's hooks for a stage."""
     try:
         config = store.config(record.id)
         if not (config.get("hooks") or {}).get(stage):
@@ -46,14 +46,14 @@ def _hand_on_listener(store: StateDirectory, record: ContainerRecord, rights: Se
 
 
 def _await_program(store: StateDirectory, record: ContainerRecord) -> None:
-    """Tell the container to go on, and wait until its program runs."""
+    """Signals the container to start and waits until it has executed its program."""
     folder = store.folder(record.id)
     claimed = f"{START_SOCKET}.claimed"
     try:
-        # Whoever renames it starts the container; nobody else does.
+        # The rename is atomic, so only one of several concurrent starts succeeds.
         os.rename(f"{folder}/{START_SOCKET}", f"{folder}/{claimed}")
     except FileNotFoundError as error:
-        raise WrongState(f"cannot start container {record.id}: it is being started already") from error
+        raise WrongState(f"cannot start container {record.id}: it is already starting") from error
     folder_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
     connection.settimeout(_START_TIMEOUT_S)
@@ -75,13 +75,15 @@ def _await_program(store: StateDirectory, record: ContainerRecord) -> None:
 
 
 def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool = True) -> list[str]:
-    """Let a created container execute its program; returns warnings.
+    """Starts a created container and returns any warnings.
 
-    One that was made to say when it is ready is waited for, in another process without `wait_for_word`.
+    If the container has a NOTIFY_SOCKET, its readiness message is forwarded. That happens in a background process
+    unless `wait_for_word` is set.
 
     Raises:
-        WrongState: it is not in state created.
-        StartFailed: the program cannot be executed, or a poststart hook failed: then the container is deleted.
+        WrongState: The container is not in the `created` state.
+        StartFailed: The program cannot be executed, or a poststart hook failed. A failed hook also deletes the
+            container.
     """
     status = store.status(record)
     if status != "created":
@@ -105,7 +107,7 @@ def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool
     try:
         run_hooks(hooks, write_json(oci_state(record, "running")).encode(), "poststart")
     except StartFailed:
-        # OCI runtime.md, "Lifecycle", step 9: an error, and on to the end.
+        # OCI runtime.md, "Lifecycle", step 9: report the error and destroy the container.
         delete(store, record, force=True)
         raise
     return []
@@ -116,16 +118,16 @@ def _wait_for_end(store: StateDirectory, record: ContainerRecord) -> None:
     pause = 0.001
     while store.status(record) != "stopped":
         if time.monotonic() > deadline:
-            raise WrongState(f"container {record.id} does not end: process {record.pid} cannot be killed")
+            raise WrongState(f"container {record.id} did not stop: process {record.pid} cannot be killed")
         time.sleep(pause)
         pause = min(pause * 2, 0.05)
 
 
 def delete(store: StateDirectory, record: ContainerRecord, *, force: bool) -> list[str]:
-    """Remove what is left of a container; returns warnings of poststop hooks.
+    """Deletes a container and returns warnings from its poststop hooks.
 
     Raises:
-        WrongState: it runs, and force is not given.
+        WrongState: The container is running and `force` is not set.
     """
     status = store.status(record)
     if status == "running" and not force:
@@ -136,7 +138,7 @@ def delete(store: StateDirectory, record: ContainerRecord, *, force: bool) -> li
         if cgroup.frozen():
             cgroup.freeze(frozen=False)
         cgroup.thaw_elsewhere(record.pid)
-    # Without a pid namespace of its own the container's other processes outlive the first.
+    # Without its own PID namespace, the container's other processes outlive its init process.
     if cgroup.processes():
         cgroup.kill()
     _wait_for_end(store, record)
@@ -151,5 +153,5 @@ def delete(store: StateDirectory, record: ContainerRecord, *, force: bool) -> li
 
 
 def update(record: ContainerRecord, resources: Mapping[str, object]) -> list[str]:
-    """Set new limits on a container; returns warnings."""
+    """Updates a container's limits and returns any warnings."""
     return ContainerCgroup(record.cgroup).apply(resources, new=False)

@@ -18,14 +18,14 @@ from orch_runtime.errors import StartFailed
 
 
 def hold_mounts(channel: _socket.socket, pid: int) -> None:
-    """Start the process that holds the tree attached to the next message; the message stays in the channel.
+    """Starts a process that holds the mount tree attached to the next message, without consuming the message.
 
     Args:
-        channel: connected to the container's first process. If that reports a failure instead, nothing is started.
-        pid: of the container's first process, a child of the caller.
+        channel: The socket to the container's init process. If the message is an error report, nothing is started.
+        pid: The PID of the init process, which is a child of the caller.
 
     Raises:
-        StartFailed: the container does not answer, or the process cannot be started.
+        StartFailed: The container does not respond, or the process cannot be started.
     """
     try:
         _, attached, _, _ = channel.recvmsg(1, _socket.CMSG_SPACE(4), _socket.MSG_PEEK)

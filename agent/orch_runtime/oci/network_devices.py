@@ -1,4 +1,4 @@
-"""`linux.netDevices`: devices of the host's network moved into the container's, with their addresses."""
+"""Implements `linux.netDevices`, which moves host network devices and their addresses into a container."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 class _Route:
-    """A netlink socket of the network namespace that this process is in."""
+    """An rtnetlink socket in the current network namespace."""
 
     def __init__(self) -> None:
         self._socket = _socket.socket(_socket.AF_NETLINK, _socket.SOCK_RAW, _NETLINK_ROUTE)
@@ -53,7 +53,7 @@ class _Route:
         self._socket.close()
 
     def ask(self, kind: int, flags: int, body: bytes, what: str) -> list[tuple[int, bytes]]:
-        """Send one request; returns (type, body) of what comes before its end."""
+        """Sends a request and returns the (type, body) of each response message."""
         self._socket.send(struct.pack("=IHHII", 16 + len(body), kind, flags | _REQUEST, 1, 0) + body)
         found: list[tuple[int, bytes]] = []
         while True:
@@ -80,7 +80,7 @@ def _index(route: _Route, name: str) -> int:
 
 
 def _addresses(route: _Route, index: int) -> list[bytes]:
-    """Return the device's lasting addresses of global scope as bodies of requests, but for the device's number."""
+    """Returns a device's permanent global addresses as request bodies without the interface index."""
     found = []
     for _, body in route.ask(_GETADDR, _DUMP, struct.pack("=BBBBi", 0, 0, 0, 0, 0), "linux.netDevices: read addresses"):
         _, _, flags, scope, owner = struct.unpack_from("=BBBBi", body)
@@ -93,12 +93,12 @@ def _addresses(route: _Route, index: int) -> list[bytes]:
 
 
 def move_devices(devices: Sequence[tuple[str, str]], pid: int) -> None:
-    """Move devices, given as (name here, name there), into the network namespace of `pid`, and bring them up there.
+    """Moves devices, given as (host name, container name), into the network namespace of `pid` and brings them up.
 
-    The kernel takes a device's addresses from it on the way: those of global scope that were set to last are set again.
+    The kernel drops a device's addresses during the move, so its permanent global addresses are restored afterwards.
 
     Raises:
-        KernelError: a device is not there, or may not be moved.
+        KernelError: A device does not exist or cannot be moved.
     """
     if not devices:
         return
@@ -112,13 +112,13 @@ def move_devices(devices: Sequence[tuple[str, str]], pid: int) -> None:
             addresses = _addresses(here, index)
             attributes = _attribute(_IFLA_NET_NS_FD, struct.pack("=I", theirs))
             attributes += _attribute(_IFLA_IFNAME, inside.encode() + b"\0")
-            # Down first: a device that is up keeps its name.
+            # A device cannot be renamed while it is up.
             here.ask(_NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, 0, _IFF_UP), f"set {name} down")
             here.ask(
                 _NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, 0, 0) + attributes, f"linux.netDevices: move {name}"
             )
             moved.append((inside, addresses))
-        kernel.setns(theirs, kernel.CLONE_NEWNET, "the container's network")
+        kernel.setns(theirs, kernel.CLONE_NEWNET, "the container's network namespace")
         there = _Route()
         for inside, addresses in moved:
             index = _index(there, inside)
@@ -128,7 +128,7 @@ def move_devices(devices: Sequence[tuple[str, str]], pid: int) -> None:
             there.ask(_NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, _IFF_UP, _IFF_UP), f"set {inside} up")
         there.close()
     finally:
-        kernel.setns(own, kernel.CLONE_NEWNET, "our own network")
+        kernel.setns(own, kernel.CLONE_NEWNET, "the runtime's network namespace")
         here.close()
         os.close(own)
         os.close(theirs)

@@ -1,7 +1,7 @@
-"""NOTIFY_SOCKET: a program's word that it is ready, passed on to the service manager that waits for it (sd_notify(3)).
+"""Forwards a container's readiness notification to the service manager (sd_notify(3)).
 
-The container gets a folder of its own where the host has its socket, with a socket in it that only this runtime reads:
-no word of a container but that one reaches the host.
+The container gets a private socket, in a directory mounted at the path of the host's NOTIFY_SOCKET. Only READY=1 is
+forwarded to the host.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _READY = b"READY=1"
 
 
 def with_notification(spec: ContainerSpec, state_folder: str, host_socket: str) -> ContainerSpec:
-    """Return the spec of a container that can say it is ready; its folder is made in the state folder."""
+    """Creates the notification directory and returns the spec with its mount and NOTIFY_SOCKET added."""
     source = f"{state_folder}/{FOLDER}"
     os.mkdir(source, 0o755)
     os.chmod(source, 0o755)  # noqa: S103 -- the program may be any user, and sees no more of the state folder
-    # An abstract socket has no place in the file system that could be taken over.
+    # An abstract socket has no path to reuse.
     target = host_socket if host_socket.startswith("/") else "/run/notify"
-    # Read-only, which does not hinder speaking to the socket: the folder is one of the host's.
+    # Mount the host directory read-only. The container can still send to the socket.
     mount = OciMount("bind", source, target, 15, 0, 0, 0, False, 0, False, (), False)
     process = spec.process
     env = [entry for entry in process.plan["env"] if not entry.startswith("NOTIFY_SOCKET=")]
@@ -42,7 +42,7 @@ def with_notification(spec: ContainerSpec, state_folder: str, host_socket: str) 
 
 
 def listen(state_folder: str) -> _socket.socket | None:
-    """Open the container's socket, if it was made with one."""
+    """Binds the container's notification socket. Returns None if it was created without one."""
     if not os.path.isdir(f"{state_folder}/{FOLDER}"):
         return None
     folder_fd = os.open(f"{state_folder}/{FOLDER}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -54,7 +54,7 @@ def listen(state_folder: str) -> _socket.socket | None:
 
 
 def pass_on(listener: _socket.socket, record: ContainerRecord, host_socket: str) -> None:
-    """Wait until the container says that it is ready, or ends; tell the host the former."""
+    """Waits until the container reports readiness or exits, and forwards readiness to the host."""
     try:
         pidfd = pidfd_open(record.pid)
     except ProcessLookupError:
@@ -72,6 +72,6 @@ def pass_on(listener: _socket.socket, record: ContainerRecord, host_socket: str)
         for word in (_READY, b"MAINPID=%d" % record.pid):
             host.sendto(word, address)
     except OSError:
-        return  # whoever waited is gone
+        return  # the service manager is no longer listening
     finally:
         host.close()

@@ -1,4 +1,4 @@
-"""The last steps to a program, of a container's own or of `exec`: who it is, what it may do, execve."""
+"""The final steps for an OCI container or exec process: identity, confinement and execve."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 
 def load_modules(spec: ProcessSpec, console_fd: int, seccomp: Filter | None) -> None:
-    """Load what this program needs of modules that others do not, and then nothing any more.
+    """Imports the optional modules that this process needs, then disables imports.
 
-    To be called while the host's root is still ours.
+    Call this while the host's root is still visible.
     """
     if console_fd >= 0:
         __import__("orch_runtime.child.terminal")
@@ -35,10 +35,10 @@ def load_modules(spec: ProcessSpec, console_fd: int, seccomp: Filter | None) -> 
 
 
 def set_rlimits(rlimits: list[list[int]]) -> None:
-    """Set resource limits as given.
+    """Sets resource limits.
 
     Raises:
-        SetupFailed: one is above our own hard limit and CAP_SYS_RESOURCE is missing.
+        SetupFailed: A limit exceeds the runtime's hard limit and CAP_SYS_RESOURCE is missing.
     """
     for number, soft, hard in rlimits:
         try:
@@ -46,16 +46,16 @@ def set_rlimits(rlimits: list[list[int]]) -> None:
         except (PermissionError, ValueError) as error:
             ceiling = resource.getrlimit(number)[1]
             raise SetupFailed(
-                f"process.rlimits: limit {number} = {soft}:{hard} refused ({error}): above the hard limit {ceiling} of "
-                "this runtime it needs CAP_SYS_RESOURCE"
+                f"process.rlimits: cannot set limit {number} to {soft}:{hard} ({error}); exceeding the "
+                f"runtime's hard limit {ceiling} needs CAP_SYS_RESOURCE"
             ) from error
 
 
 def find_program(args: list[str], env: dict[str, str]) -> str:
-    """Return the path of the program in this root; as execve would find it.
+    """Returns the program's path in the current root, searching PATH like execvp.
 
     Raises:
-        SetupFailed: 127 when there is none, 126 when it is a folder or not executable.
+        SetupFailed: The program does not exist (exit code 127) or is not executable (126).
     """
     name = args[0]
     path = env.get("PATH", execute.DEFAULT_PATH)
@@ -79,9 +79,9 @@ def find_program(args: list[str], env: dict[str, str]) -> str:
 
 
 def open_attributes(spec: ProcessSpec) -> int:
-    """Open the /proc by which a process writes its own security labels, -1 if there are none to write.
+    """Opens /proc for writing security labels. Returns -1 if the process has no labels.
 
-    To be called before the container's root or namespaces are entered: what lies on /proc there may be anything.
+    Call this before entering the container, whose /proc cannot be trusted.
     """
     return mounts.open_proc(".") if spec.apparmor_profile or spec.selinux_label else -1
 
@@ -91,15 +91,17 @@ def _write_label(attributes_fd: int, files: tuple[str, ...], value: str, what: s
         try:
             mounts.write_proc(attributes_fd, f"self/attr/{file}", value)
         except KernelError:
-            continue  # no such file: the kernel may have the other one
+            continue  # this kernel may use the other file
         except OSError as error:
-            raise SetupFailed(f"{what}: {error.strerror}: this kernel runs without it, or does not know it") from error
+            raise SetupFailed(
+                f"{what}: {error.strerror}: the security module is disabled or the label is unknown"
+            ) from error
         return
     raise SetupFailed(f"{what}: this kernel has no such security module")
 
 
 def enter_working_directory(path: str, *, make: bool) -> None:
-    """Enter the working directory, and see that it lies below the root: a leaked descriptor may lead out of it."""
+    """Changes the working directory and verifies that a leaked descriptor did not lead outside the root."""
     execute.enter_working_directory(path, make=make)
     try:
         inside = os.getcwd().startswith("/") and not os.getcwd().startswith("(unreachable)")
@@ -110,7 +112,7 @@ def enter_working_directory(path: str, *, make: bool) -> None:
 
 
 def drop_missing_capabilities(spec: ProcessSpec) -> list[str]:
-    """Take out of the sets what this runtime does not hold itself (OCI config.md: log it); returns warnings."""
+    """Removes capabilities that the runtime itself lacks and returns warnings, as OCI config.md requires."""
     with open("/proc/self/status", encoding="ascii", errors="replace") as file:
         held = next((int(line.split()[1], 16) for line in file if line.startswith("CapPrm:")), 0)
     masks = spec.plan["capabilities"]
@@ -124,11 +126,11 @@ def drop_missing_capabilities(spec: ProcessSpec) -> list[str]:
     from orch_runtime.capabilities import NUMBERS  # noqa: PLC0415 -- for the message only; the host's files are there
 
     names = ", ".join(name for name, number in NUMBERS.items() if missing >> number & 1)
-    return [f"process.capabilities: this runtime does not hold {names} itself, so it cannot give them"]
+    return [f"process.capabilities: this runtime does not hold {names} itself, so it cannot grant them"]
 
 
 def set_scheduling(spec: ProcessSpec) -> None:
-    """Set how the program gets its turns at processors and disks."""
+    """Applies the I/O priority and the CPU scheduling policy."""
     if spec.io_priority is None and spec.scheduler is None:
         return
     from orch_runtime.oci.config import scheduling  # noqa: PLC0415 -- see load_modules
@@ -142,10 +144,10 @@ def set_scheduling(spec: ProcessSpec) -> None:
 def become(
     spec: ProcessSpec, attributes_fd: int, seccomp: Filter | None, last_capability: int, channel: _socket.socket
 ) -> None:
-    """Take on labels, user, capabilities and the filter of system calls.
+    """Applies security labels, the user, capabilities and the seccomp filter.
 
-    The filter comes last, but without no_new_privileges it needs CAP_SYS_ADMIN, which is then about to go. Over
-    `channel` its listener goes to the other side, if it wants one.
+    The filter is loaded last if no_new_privs is set. Otherwise it needs CAP_SYS_ADMIN and is loaded before capabilities
+    are dropped. Its notification descriptor, if any, is sent over `channel`.
     """
     if spec.apparmor_profile:
         value, what = f"exec {spec.apparmor_profile}", f"process.apparmorProfile {spec.apparmor_profile}"
@@ -153,7 +155,7 @@ def become(
     if spec.selinux_label:
         _write_label(attributes_fd, ("exec",), spec.selinux_label, f"process.selinuxLabel {spec.selinux_label}")
     if attributes_fd >= 0:
-        os.close(attributes_fd)  # a program named as /proc/self/fd/N/... would be one of the host's
+        os.close(attributes_fd)  # otherwise /proc/self/fd/N/... could name a program on the host
     set_scheduling(spec)
     plan = spec.plan
     if seccomp is not None and not plan["no_new_privileges"]:
@@ -162,7 +164,9 @@ def become(
     try:
         identity.become(plan, user["uid"], user["gid"], user["additional_gids"], last_capability)
     except OSError as error:
-        raise SetupFailed(f"process.user {user['uid']}:{user['gid']}: {error.strerror}: not mapped here?") from error
+        raise SetupFailed(
+            f"process.user {user['uid']}:{user['gid']}: {error.strerror}; check that these IDs are mapped"
+        ) from error
     except KernelError as error:
         raise SetupFailed(f"process.capabilities: {error}") from error
     if seccomp is not None and plan["no_new_privileges"]:
@@ -174,23 +178,23 @@ def _load(seccomp: Filter, channel: _socket.socket) -> None:
 
     listener = load_filter(*seccomp)
     if listener >= 0:
-        # The first call after the filter: whatever follows may wait for the answer of who listens.
+        # This must be the first call after loading the filter, because any other may block on the seccomp agent.
         channel.sendmsg([b"L"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", listener))])
         os.close(listener)
 
 
 def keep_preserved(descriptors: tuple[int, ...]) -> None:
-    """Let the given descriptors survive execve, and nothing else above the standard streams."""
+    """Marks all descriptors close-on-exec except the standard streams and the given ones."""
     kernel.close_range(3, kernel.FD_MAX, kernel.CLOSE_RANGE_CLOEXEC)
     for fd in descriptors:
         os.set_inheritable(fd, True)
 
 
 def execute_program(path: str, args: list[str], env: dict[str, str]) -> None:
-    """Replace this process.
+    """Executes the program.
 
     Raises:
-        SetupFailed: the kernel refuses.
+        SetupFailed: execve failed.
     """
     try:
         os.execve(path, args, env)

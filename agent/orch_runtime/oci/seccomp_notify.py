@@ -1,7 +1,7 @@
-"""SCMP_ACT_NOTIFY: a program of the caller's is asked about system calls of the container (OCI config-linux.md).
+"""Passes a container's seccomp notification descriptor to an agent (SCMP_ACT_NOTIFY in OCI config-linux.md).
 
-The process that goes under the filter gets the descriptor by which they are asked about; it comes here with the last
-word before the program runs, as only the host's side can reach the socket of `listenerPath`.
+The container's process gets the descriptor when it loads the filter. It sends it to the runtime just before execve,
+because `listenerPath` is reachable only from the host.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _TIMEOUT_S = 10.0
 def hand_on(
     rights: Sequence[tuple[int, int, bytes]], seccomp: Mapping[str, Any], record: ContainerRecord, pid: int
 ) -> None:
-    """Send the listener to who is to be asked, with the state that the specification wants beside it.
+    """Sends the notification descriptor and the container's state to the seccomp agent.
 
-    `rights` is the ancillary data that it came with, `seccomp` the config's `linux.seccomp`.
+    `rights` is the ancillary data that contains the descriptor. `seccomp` is the config's `linux.seccomp`.
 
     Raises:
-        StartFailed: nobody takes it; the calls would fail for no reason that the program could know.
+        StartFailed: The agent is unreachable, so intercepted calls would fail.
     """
     (listener,) = struct.unpack("i", rights[0][2][:4])
     path = seccomp["listenerPath"]
@@ -50,7 +50,7 @@ def hand_on(
         connection.sendmsg([write_json(document).encode()], ancillary)
     except OSError as error:
         raise StartFailed(
-            f"linux.seccomp.listenerPath: {path}: {error.strerror or error}: who listens there?", 1
+            f"linux.seccomp.listenerPath: {path}: {error.strerror or error}; check that the seccomp agent is running", 1
         ) from error
     finally:
         connection.close()

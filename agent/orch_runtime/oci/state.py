@@ -1,6 +1,6 @@
-"""What the OCI command line keeps of a container: one folder below its root, and the process itself.
+"""The on-disk state of OCI containers, one directory each.
 
-`state.json` is written once the container is created; whether it runs is read from the kernel each time.
+`state.json` is written once, at creation. Whether a container is running is always read from the kernel.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _ENDED = ("", "Z", "X")  # states of /proc/PID/stat
 
 @value
 class ContainerRecord:
-    """The state file. `start_time` (clock ticks since boot) tells the process from a later one of the same number.
+    """The contents of state.json.
 
-    `cgroup` is "" for a container without a group.
+    `start_time` is in clock ticks since boot and guards against PID reuse. `cgroup` is empty if the container has none.
     """
 
     id: str
@@ -44,7 +44,7 @@ class ContainerRecord:
 
 
 def process_state(pid: int) -> tuple[str, int]:
-    """Return (state letter, start time) of a process from /proc, ("", 0) where there is none."""
+    """Returns a process's state letter and start time, or ("", 0) if it does not exist."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -54,12 +54,12 @@ def process_state(pid: int) -> tuple[str, int]:
 
 
 def open_process(record: ContainerRecord) -> int:
-    """Return a pidfd of a container's first process, -1 when it has ended; never one of a later process."""
+    """Returns a pidfd for a container's init process, or -1 if it has exited."""
     try:
         pidfd = pidfd_open(record.pid)
     except ProcessLookupError:
         return -1
-    # Looked at once it is open: from then on the number cannot be given to another without our noticing.
+    # Check after opening the pidfd, so that PID reuse cannot go unnoticed.
     letter, start_time = process_state(record.pid)
     if letter in _ENDED or start_time != record.start_time:
         os.close(pidfd)
@@ -68,7 +68,7 @@ def open_process(record: ContainerRecord) -> int:
 
 
 def send_signal(record: ContainerRecord, number: int) -> None:
-    """Send a signal to a container's first process, if that has not ended."""
+    """Sends a signal to a container's init process, unless it has exited."""
     pidfd = open_process(record)
     if pidfd < 0:
         return
@@ -81,7 +81,7 @@ def send_signal(record: ContainerRecord, number: int) -> None:
 
 
 class StateDirectory:
-    """The folder with all containers of one `--root`."""
+    """The `--root` directory, which has one subdirectory per container."""
 
     def __init__(self, root: str) -> None:
         self.root = root
@@ -91,23 +91,23 @@ class StateDirectory:
         return f"{self.root}/{check_id(container_id)}"
 
     def make(self, container_id: str) -> str:
-        """Make the container's folder.
+        """Creates the container's directory.
 
         Raises:
-            ContainerExists: the id is taken.
+            ContainerExists: The ID is in use.
         """
         folder = self.folder(container_id)
         try:
             os.makedirs(self.root, 0o700, exist_ok=True)
             os.mkdir(folder, 0o700)  # a config may hold secrets
         except FileExistsError as error:
-            raise ContainerExists(f"container {container_id} exists; delete it or take another id") from error
+            raise ContainerExists(f"container {container_id} exists; delete it or use a different ID") from error
         except OSError as error:
             raise KernelError("mkdir", error.errno or 0, folder) from error
         return folder
 
     def save(self, record: ContainerRecord) -> None:
-        """Write the state file; its rename is what makes the container exist."""
+        """Writes the state file atomically, which commits the container."""
         folder = self.folder(record.id)
         temporary = f"{folder}/{STATE_FILE}.new"
         with open(temporary, "w", encoding="utf-8") as file:
@@ -124,10 +124,10 @@ class StateDirectory:
             with open(f"{self.folder(container_id)}/{STATE_FILE}", encoding="utf-8") as file:
                 return ContainerRecord(**read_json(file.read()))
         except (OSError, InvalidConfig) as error:
-            raise ContainerNotFound(f"container {container_id} does not exist below {self.root}") from error
+            raise ContainerNotFound(f"container {container_id} does not exist in {self.root}") from error
 
     def config(self, container_id: str) -> dict[str, Any]:
-        """Return the config the container was made from."""
+        """Returns the config from which the container was created."""
         with open(f"{self.folder(container_id)}/{CONFIG_FILE}", encoding="utf-8") as file:
             document: dict[str, Any] = read_json(file.read())
         return document
@@ -158,7 +158,7 @@ class StateDirectory:
         return sorted(found, key=lambda record: record.created)
 
     def status(self, record: ContainerRecord) -> str:
-        """Return "created", "running" or "stopped" ("paused" is the cgroup's to tell)."""
+        """Returns `created`, `running` or `stopped`. Only the cgroup shows whether the container is paused."""
         letter, start_time = process_state(record.pid)
         if letter in _ENDED or start_time != record.start_time:
             return "stopped"

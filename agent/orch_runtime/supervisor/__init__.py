@@ -1,1 +1,1 @@
-"""The runtime supervisor: one thread, one epoll loop; forks containers, watches them, writes their logs."""
+"""The supervisor: a single-threaded process that forks containers, monitors them and writes their logs."""

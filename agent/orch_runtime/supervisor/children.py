@@ -1,7 +1,7 @@
-"""Children on their way to becoming containers, and the pool of those made ahead of need.
+"""Child processes that will become containers, and a pool of pre-forked ones.
 
-A pooled child has its namespaces, has joined a group of its own and has mounted the kernel's file systems; what it
-lacks is a plan. The pool holds children of the kind that was asked for last (stages, own network namespace or not).
+A pooled child has created its namespaces, joined its own cgroup and mounted the kernel file systems. It only needs a
+plan. The pool matches the most recent request in its staged mounts and in whether it has a new network namespace.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _RECEIVE_FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 
 
 class Child:
-    """A process between clone3 and execve, from the supervisor's side."""
+    """The supervisor's handle on a process between clone3 and execve."""
 
     def __init__(self, pid: int, pidfd: int, channel: socket.socket, cgroup: str) -> None:
         self.pid = pid
@@ -57,22 +57,22 @@ class Child:
         self.ended = False
         self.warnings: list[str] = []
         self.failure: tuple[int, str] | None = None
-        # Our end of the terminal that it made for its program.
+        # The master side of the terminal that the child created.
         self.terminal = -1
-        # Device rules that hold for its group already.
+        # The device rules that are already applied to its cgroup.
         self.device_rules: list[str] = []
         self.on_change: Callable[[], None] | None = None
         self.on_ready: Callable[[], None] | None = None
 
     def read(self) -> None:
-        """Take in what the child has said so far."""
+        """Processes the child's pending messages."""
         while not self.ended:
             try:
                 message, ancillary, _, _ = self.channel.recvmsg(8192, 32, _RECEIVE_FLAGS)
             except BlockingIOError:
                 return
             except ConnectionResetError:
-                # It ended without reading all we sent. The kernel tells that once, before what it had to say.
+                # The child exited with unread data. The kernel reports this once, ahead of the queued messages.
                 continue
             except OSError:
                 message, ancillary = b"", []
@@ -94,7 +94,7 @@ class Child:
 
 
 class ChildPool:
-    """Makes children, and keeps some."""
+    """A pool of pre-forked children."""
 
     def __init__(self, loop: Loop, cgroups: CgroupBackend, base: str, size: int) -> None:
         self._loop = loop
@@ -118,10 +118,10 @@ class ChildPool:
         self.misses = 0
 
     def spawn(self, stages: list[StagePlan], stage_key: str, *, netns: bool, shared: Sequence[str] = ()) -> Child:
-        """Fork a child; it prepares itself at once. `shared` names namespaces that stay the host's.
+        """Forks a child, which immediately starts its set-up. `shared` lists namespaces to share with the host.
 
         Raises:
-            KernelError: no group, or no process, could be made.
+            KernelError: The cgroup or the process cannot be created.
         """
         cgroup = f"c-{os.urandom(6).hex()}"
         self._cgroups.create(cgroup)
@@ -178,9 +178,9 @@ class ChildPool:
             self._idle.remove(child)
             self._failures += 1
             message = child.failure[1] if child.failure else "it was killed"
-            log(WARNING, f"supervisor: a pooled child ended: {message}")
+            log(WARNING, f"supervisor: a pooled child exited: {message}")
             if self._failures >= _FAILURES_BEFORE_PAUSE:
-                # Something about this host is wrong; say it with the next request instead of forking in circles.
+                # Avoid a fork loop on a broken host. The next request will report the error.
                 self._paused_until = time.monotonic() + PAUSE_S
             self.discard(child)
 
@@ -190,13 +190,13 @@ class ChildPool:
         try:
             self._cgroups.set_limits(child.cgroup, {"devices": self._device_rules})
         except KernelError as error:
-            # It stays, without them: they are set with the limits of its container.
-            log_failure("setting a pooled child's devices", error)
+            # The child is still usable. The rules are applied later, with the container's limits.
+            log_failure("cannot set the device rules of a pooled child", error)
             return
         child.device_rules = self._device_rules
 
     def take(self, plan: Plan) -> Child:
-        """Return a child for the plan: a pooled one if its stages fit, else a new one."""
+        """Returns a pooled child that matches the plan, or forks a new one."""
         if plan.get("shared"):
             return self.spawn(plan["stage"], plan["stage_key"], netns=plan["network"] == "new", shared=plan["shared"])
         self._demand.asked(time.monotonic())
@@ -204,7 +204,7 @@ class ChildPool:
         self._wants_netns = plan["network"] == "new"
         self._device_rules = plan["limits"].get("devices", [])
         fitting = [child for child in self._idle if child.stage_key == plan["stage_key"] and not child.ended]
-        # One whose network namespace fits too saves most; one without can still make it.
+        # Prefer a child whose network namespace also matches. A child without one can still create it.
         fitting.sort(key=lambda child: (child.prepared, child.has_netns == self._wants_netns), reverse=True)
         for child in fitting:
             if child.has_netns and plan["network"] == "host":
@@ -218,7 +218,7 @@ class ChildPool:
         return self.spawn(plan["stage"], plan["stage_key"], netns=self._wants_netns)
 
     def refill(self) -> bool:
-        """Make one more pooled child if one is missing, or end one too many; returns whether there is more to do."""
+        """Moves the pool one child closer to its target. Returns whether there is more to do."""
         now = time.monotonic()
         if not self._stage_key or self._is_closed or now < self._paused_until:
             return False
@@ -240,7 +240,7 @@ class ChildPool:
         try:
             child = self.spawn(self._stages, self._stage_key, netns=self._wants_netns)
         except (OSError, KernelError) as error:
-            log_failure("making a pooled child, which is tried again", error)
+            log_failure("cannot fork a pooled child (will retry)", error)
             self._paused_until = time.monotonic() + PAUSE_S
             return False
         child.oom_fd = self._cgroups.watch_oom(child.cgroup)
@@ -248,7 +248,7 @@ class ChildPool:
         return True
 
     def _look_again(self, now: float, delay_s: float | None) -> None:
-        """Wake the loop, which then comes to `refill`, when another number of children will be wanted."""
+        """Wakes the loop, and therefore `refill`, when the target pool size next changes."""
         if delay_s is None or now + delay_s >= self._looks_at:
             return
         self._looks_at = now + delay_s
@@ -263,7 +263,7 @@ class ChildPool:
         self._stages, self._stage_key = stages, stage_key
 
     def discard(self, child: Child) -> None:
-        """End a child that is not to become a container, and remove its group."""
+        """Kills a child that will not become a container, and removes its cgroup."""
         self._loop.forget(child.channel.fileno())
         self._loop.forget(child.pidfd)
         child.channel.close()
@@ -273,20 +273,20 @@ class ChildPool:
         try:
             self._cgroups.kill(child.cgroup)
         except Exception as error:
-            log(WARNING, f"supervisor: killing group {child.cgroup}: {error}")
+            log(WARNING, f"supervisor: cannot kill cgroup {child.cgroup}: {error}")
         self.remove_group(child.cgroup)
 
     def remove_group(self, cgroup: str, attempt: int = 0) -> None:
-        """Remove a group, trying again with growing pauses while the kernel still holds it."""
+        """Removes a cgroup, retrying with backoff while it is busy."""
         if self._cgroups.remove(cgroup):
             return
         if attempt == 12:
-            log(WARNING, f"supervisor: group {cgroup} cannot be removed; the next start sweeps it")
+            log(WARNING, f"supervisor: cannot remove cgroup {cgroup}; will retry at the next restart")
             return
         self._loop.after(0.002 * (1 << min(attempt, 9)), lambda: self.remove_group(cgroup, attempt + 1))
 
     def empty(self) -> None:
-        """End all pooled children, and make no more."""
+        """Kills all pooled children and stops refilling the pool."""
         self._is_closed = True
         for child in self._idle:
             self.discard(child)
@@ -294,7 +294,7 @@ class ChildPool:
 
 
 def send_plan(child: Child, message: bytes, descriptors: list[int]) -> None:
-    """Hand the plan to the child; a large one needs a larger socket buffer."""
+    """Sends a plan to a child, enlarging the socket buffer if necessary."""
     if len(message) > 150_000:
         enlarge_buffers(child.channel, 2 * len(message) + 65536)
     socket.send_fds(child.channel, [message], descriptors)

@@ -1,8 +1,10 @@
-"""Commands that run in containers, from their fork to their end.
+"""Tracks exec commands from fork to exit.
 
-Two kinds. What a `RunningCommand` writes is collected for the answer: it is this process's child and dies with it. A
-`KeptCommand` has streams of its own and is the keeper's child, so that it can be left alone: then it outlives its
-caller and this process. A successor finds it by its record, CONTAINER/command-PID, and hangs up what was not left.
+A `RunningCommand` has its output captured for the response. It is a child of the supervisor and dies with it.
+
+A `KeptCommand` has its own streams and is a child of the keeper. Once detached, it outlives both its client and the
+supervisor. A new supervisor finds it through the record CONTAINER/command-PID and sends it SIGHUP unless it was
+detached.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _EDGE_READ = 1 | (1 << 31)
 
 
 class RunningCommand:
-    """One running command; `done` gets what protocol.ExecResult carries."""
+    """A running command. `done` receives the fields of `protocol.ExecResult`."""
 
     def __init__(self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
         self.pid = pid
@@ -48,14 +50,14 @@ class RunningCommand:
             os.set_blocking(status, False)
 
     def collect(self, output: int, limit: int) -> None:
-        """Gather what comes by the pipe `output`, `limit` bytes at most, and answer when the command has ended."""
+        """Captures up to `limit` bytes from the pipe `output`, and responds when the command exits."""
         os.set_blocking(output, False)
         self._output, self._limit = output, limit
         self._loop.watch(output, self._on_output)
         self._loop.watch(self._pidfd, self._on_end)
 
     def end_after(self, timeout_ms: int, *, has_reaper: bool = False) -> None:
-        """Kill it when it runs for longer. A reaper gets the chance to do that itself, and to clean up."""
+        """Kills the command after a timeout. If it has a reaper, the reaper first gets a chance to clean up."""
 
         def on_timeout() -> None:
             if self._ended:
@@ -89,7 +91,7 @@ class RunningCommand:
             self._output = -1
 
     def signal(self, number: int) -> None:
-        """Send a signal to the command and what it started in its process group."""
+        """Sends a signal to the command's process group."""
         if self._ended:
             return
         for target in (-self.pid, self.pid) if number == 9 else (-self.pid,):
@@ -99,7 +101,7 @@ class RunningCommand:
                 continue
 
     def hang_up(self) -> None:
-        """Whoever ran the command is gone: it is told, and killed if it does not end."""
+        """Sends SIGHUP because the client has disconnected, then SIGKILL after a grace period."""
         self.signal(1)
         self._loop.after(HANG_UP_S, lambda: self.signal(9))
 
@@ -107,22 +109,23 @@ class RunningCommand:
         self._loop.forget(self._pidfd)
         ended = os.waitid(P_PIDFD, self._pidfd, os.WEXITED)
         assert ended is not None
-        # What the command has written is in the pipe by now; a process it left behind may hold the pipe for ever.
+        # All of the command's output is in the pipe now. Do not wait for end of file, because a background process may
+        # keep the pipe open.
         self._on_output(select.EPOLLIN)
         self._close_output()
         self.finish(ended.si_status if ended.si_code == os.CLD_EXITED else 128 + ended.si_status)
 
     def read_report(self) -> bytes:
-        """Return why the command could not be executed, as far as is known."""
+        """Returns the child's error report if it failed to execute the command, otherwise empty bytes."""
         if not self._report and self._status >= 0:
             try:
                 self._report = os.read(self._status, 8192)
-            except OSError:  # nothing yet; or it died with something of ours unread
+            except OSError:  # no data yet, or the child exited with unread data
                 return b""
         return self._report
 
     def finish(self, code: int) -> None:
-        """Answer, and let go of what is left."""
+        """Closes the command's descriptors and reports its result."""
         self._ended = True
         output = self._collected.decode(errors="replace")
         if report := self.read_report():
@@ -135,7 +138,7 @@ class RunningCommand:
 
 
 class KeptCommand(RunningCommand):
-    """A command with streams of its own; the exit journal tells its end."""
+    """A command with its own streams, whose exit is reported through the exit journal."""
 
     def __init__(  # noqa: PLR0917 -- as its parent
         self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done, directory: str
@@ -149,7 +152,7 @@ class KeptCommand(RunningCommand):
         self._streams: list[int] = []
 
     def write_record(self) -> None:
-        """Say how it is to be treated by whoever comes after this process."""
+        """Writes the record that the next supervisor needs to adopt the command."""
         record = {
             "start_time": self.start_time,
             "left": self.is_left,
@@ -158,10 +161,10 @@ class KeptCommand(RunningCommand):
         replace_file(self._record, json.dumps(record).encode())
 
     def let_go(self, started: Callable[[], None]) -> None:
-        """Let it execute its program, now that it would be found again; `started` is called when it does."""
+        """Lets the child execute its program and calls `started` when it has. Write the record first."""
 
         def on_status(_events: int) -> None:
-            """Executed, or failed: the program's end closes on execve."""
+            """Handles an error report or end of file. The child's end closes on a successful execve."""
             self._loop.forget(self._status)
             if not self.read_report():
                 started()
@@ -170,7 +173,7 @@ class KeptCommand(RunningCommand):
         os.write(self._status, b"G")
 
     def leave(self, streams: list[int]) -> None:
-        """Let it run on without its caller, who gives its ends of the streams: what comes there is dropped."""
+        """Detaches the command from its client, taking over the client's streams and discarding their output."""
         self.is_left = True
         self.write_record()
         if streams:
@@ -179,23 +182,23 @@ class KeptCommand(RunningCommand):
 
     @property
     def store_name(self) -> str:
-        """What the keeper has its streams under."""
+        """The name of its streams in the descriptor store."""
         return f"exec:{self.pid}:{self.start_time}"
 
     def drain(self, streams: list[int]) -> None:
-        """Read and drop, so that the command never waits."""
+        """Discards output from the streams so that the command never blocks."""
         self._streams = streams
         for fd in streams:
             os.set_blocking(fd, False)
             self._loop.watch(fd, lambda _events, fd=fd: _drop(fd), _EDGE_READ)  # type: ignore[misc]
 
     def signal(self, number: int) -> None:
-        """As for others; but the keeper reaps this one, and its number may be somebody else's by now."""
+        """Sends a signal, unless the keeper has reaped the command and its PID may have been reused."""
         if start_time(self.pid) == self.start_time:
             super().signal(number)
 
     def finish(self, code: int) -> None:
-        """As for others, and nothing stays that a successor would look for."""
+        """Removes the command's record and stored streams, then reports its result."""
         if self._status >= 0:
             self._loop.forget(self._status)
         for fd in self._streams:
@@ -206,7 +209,7 @@ class KeptCommand(RunningCommand):
         try:
             os.unlink(self._record)
         except FileNotFoundError:
-            pass  # it went with its container
+            pass  # already removed with the container
         super().finish(code)
 
 
@@ -214,5 +217,5 @@ def _drop(fd: int) -> None:
     try:
         while os.read(fd, 65536):
             pass
-    except OSError:  # nothing more for now, or a terminal that nobody has open
+    except OSError:  # no more data, or the terminal's slave side is closed
         return

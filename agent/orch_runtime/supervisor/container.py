@@ -1,8 +1,8 @@
-"""A container as the supervisor holds it, and its files.
+"""The supervisor's record of a container, and its state files.
 
-ROOT/containers/ID/state.json is written once, by rename: the commit, with the request that made the container inside.
-ROOT/containers/ID/status.json carries what changes later. Both begin with the status, which a child left alone by a
-dead supervisor reads (`child.container.committed_as_running`).
+ROOT/containers/ID/state.json contains the original request. It is written once, atomically, and that write commits the
+container. Later changes go to status.json. Both files start with the status, because a child reads it there if the
+supervisor dies (`child.container.committed_as_running`).
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.children import Child
     from orch_runtime.supervisor.logs import LogPump
 
-#: Raised with each change that an older supervisor would misread; what this one does not know it leaves out. Files of
-#: each version are in tests/runtime/states, and are adopted by every later one. Before 1 there was no number.
+#: Increment this for any change that an older supervisor would misread. Unknown keys are ignored. tests/runtime/states
+#: has a file of each version, which all later versions must adopt. Version 0 had no version key.
 STATE_VERSION = 1
 _PERSISTENT = (
     "status",
@@ -49,7 +49,7 @@ _PERSISTENT = (
 
 
 class Container:
-    """Plain record; the supervisor's modules change it."""
+    """The mutable state of a container."""
 
     __slots__ = (
         "annotations",
@@ -100,7 +100,7 @@ class Container:
         self.exit_known = True
         self.oom_killed = False
         self.checksum = 0
-        # Inodes of the pipes, by which a successor finds them when the keeper has died too.
+        # Pipe inodes, which let a new supervisor reopen the pipes if the keeper has also died.
         self.pipes: list[int] = []
         self.input_pipe = 0
         self.warnings: list[str] = []
@@ -110,20 +110,20 @@ class Container:
         self.child: Child | None = None
         self.pidfd = -1
         self.oom_fd = -1
-        # Whether the keeper that was its parent is dead.
+        # Whether its parent keeper has died.
         self.is_orphan = False
         self.has_stdin = False
         self.has_terminal = False
         self.shares_pids = False
-        # What is written here the program reads: its input's other end, or its terminal's.
+        # The write end of its stdin pipe, or its terminal's master.
         self.input_fd = -1
         self.log: LogPump | None = None
-        # Called with the failure, or None, when creating or starting has ended one way or the other.
+        # Called with an error or None when a create or start completes.
         self.on_settled: list[Callable[[Exception | None], None]] = []
         self.on_exit: list[Callable[[], None]] = []
 
     def take_plan(self, plan: Plan) -> None:
-        """Note what is asked for again later."""
+        """Copies the fields that are needed later from the plan."""
         self.bundle = plan["bundle"]
         self.annotations = plan["annotations"]
         self.log_options = plan["log"]  # type: ignore[assignment]  # a TypedDict is a dict
@@ -132,7 +132,7 @@ class Container:
         self.shares_pids = "pid" in plan.get("shared", ())
 
     def public(self) -> dict[str, object]:
-        """Return what protocol.ContainerState carries."""
+        """Returns the fields of `protocol.ContainerState`."""
         return {
             "id": self.id,
             "status": self.status,
@@ -155,7 +155,7 @@ class Container:
         return json.dumps({**state, "version": STATE_VERSION}, separators=(",", ":")).encode()
 
     def commit(self, request: bytes) -> None:
-        """Write state.json with the raw request inside; from its rename on the container exists."""
+        """Writes state.json, including the raw request. The container exists from this point on."""
         replace_file(f"{self.directory}/state.json", self._persistent()[:-1] + b',"request":' + request + b"}")
 
     def save(self) -> None:
@@ -163,27 +163,27 @@ class Container:
         replace_file(f"{self.directory}/status.json", self._persistent())
 
     def forget_files(self) -> None:
-        """Remove the folder with all that is in it."""
+        """Removes the container's state directory."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class StateWriter:
-    """Writes what has changed about containers, now or when there is room."""
+    """A writer of status files that retries after failures such as a full disk."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        # Until they are written the exit journal must be kept: a successor would read the ends there.
+        # Pending writes. While there are any, the exit journal must be kept for the next supervisor.
         self.waiting: dict[str, Container] = {}
 
     def save(self, container: Container) -> None:
-        """Write status.json; what cannot be written is tried again until the container is deleted."""
+        """Writes status.json, retrying in the background until that succeeds or the container is deleted."""
         try:
             container.save()
         except KernelError as error:
             if error.number == errno.ENOENT:
                 return
             if not self.waiting:
-                log_failure("the state of a container is written when it can be", error)
+                log_failure("cannot write container state (will retry)", error)
                 self._loop.after(RETRY_S, self._save_again)
             self.waiting[container.id] = container
 
@@ -194,7 +194,7 @@ class StateWriter:
 
 
 def read_request(directory: str) -> dict[str, object]:
-    """Return the request that made the container."""
+    """Returns the request that created the container."""
     with open(f"{directory}/state.json", "rb") as file:
         request = json.load(file)["request"]
     assert isinstance(request, dict)
@@ -202,7 +202,7 @@ def read_request(directory: str) -> dict[str, object]:
 
 
 def load_container(container_id: str, directory: str) -> Container | None:
-    """Read a container back from its files; None if it was never committed or the files are damaged."""
+    """Loads a container from its state files. Returns None if it was never committed or the files are damaged."""
     try:
         return _read_container(container_id, directory)
     except FileNotFoundError:
@@ -222,11 +222,11 @@ def _read_container(container_id: str, directory: str) -> Container:
     except FileNotFoundError:
         pass
     if state.get("version", 0) > STATE_VERSION:
-        what = f"container {container_id} was made by a newer version ({state['version']}) than this ({STATE_VERSION})"
-        log(WARNING, f"supervisor: {what}: what is not known here is left out")
+        what = f"container {container_id} has state version {state['version']}, newer than {STATE_VERSION}"
+        log(WARNING, f"supervisor: {what}; ignoring unknown fields")
     container = Container(container_id, directory)
     for key in _PERSISTENT:
-        if key in state:  # what an older version did not write stays as it begins
+        if key in state:  # keys that an older version did not write keep their defaults
             setattr(container, key, state[key])
     container.take_plan(plan)
     return container

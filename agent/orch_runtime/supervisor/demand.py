@@ -1,24 +1,24 @@
-"""How many spare children are worth their memory: a few always, and for a time as many as were asked for at once."""
+"""Sizes the child pool: a small minimum, raised temporarily to the size of the largest recent burst of starts."""
 
 from __future__ import annotations
 
-#: Requests that come closer together than this belong to one burst, unless all spare children were there again in
-#: between. Those for the next one are made when it is over.
+#: Starts less than this far apart form one burst, unless the pool was refilled between them. The pool grows only after
+#: the burst is over.
 CALM_S = 1.0
-#: A node that has had a burst keeps ready for the next: updates and moved services mostly come as many as the last.
+#: How long the pool stays enlarged. Updates and rescheduling tend to come in bursts of similar size.
 REMEMBERED_S = 600.0
 MOST = 64
-#: What a spare child takes, rounded up, and the part of a node's memory that all of them may take.
+#: The memory of one pooled child, rounded up. The pool may use at most 1/50 of the node's memory.
 CHILD_BYTES = 2 << 20
 MEMORY_PART = 50
 
 
 class StartRate:
-    """Counts starts. Times are seconds of a monotonic clock.
+    """A tracker of container start bursts. Times are monotonic seconds.
 
     Args:
-        least: how many spare children there are in quiet times; 0: never any.
-        memory_bytes: the node's.
+        least: The pool size when idle. 0 disables the pool.
+        memory_bytes: The node's total memory.
     """
 
     def __init__(self, least: int, memory_bytes: int) -> None:
@@ -30,7 +30,7 @@ class StartRate:
         self._until = 0.0
 
     def asked(self, now: float) -> None:
-        """A container was asked for."""
+        """Records a container start."""
         self._burst = self._burst + 1 if now - self._last < CALM_S else 1
         self._last = now
         if now >= self._until:
@@ -40,18 +40,18 @@ class StartRate:
             self._until = now + REMEMBERED_S
 
     def refilled(self) -> None:
-        """All spare children are there: starts that come one by one need no more of them."""
+        """Records that the pool is full again, so that sequential starts do not count as a burst."""
         self._burst = 0
 
     def wanted(self, now: float) -> tuple[int, int]:
-        """How many spare children to make up to, and beyond how many to end some."""
+        """Returns the size to fill the pool to, and the size above which to shrink it."""
         if not self._least or now >= self._until:
             return self._least, self._least
         most = max(self._largest, self._least)
         return (self._least if now - self._last < CALM_S else most), most
 
     def changes_in(self, now: float) -> float | None:
-        """Seconds until other numbers are wanted though nobody asks; None: never."""
+        """Returns the seconds until the target size changes without further starts, or None if it does not."""
         if not self._least or now >= self._until:
             return None
         return self._last + CALM_S - now if now - self._last < CALM_S else self._until - now

@@ -1,4 +1,4 @@
-"""The table of containers and what may be done to them."""
+"""The container table and the life cycle operations on it."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ def unix_ms() -> int:
 
 
 class Supervisor:
-    """Containers by id. Methods raise RuntimeFailure; those that take time answer by callback."""
+    """The node's containers, by ID.
+
+    Methods raise RuntimeFailure or KernelError. Slow operations report their result through a callback.
+    """
 
     def __init__(self, root: str, loop: Loop, cgroups: CgroupBackend, pool: ChildPool, store: FdStore) -> None:
         self.root = root
@@ -72,20 +75,20 @@ class Supervisor:
         self._starting: set[Container] = set()
         self.closing = False
 
-    # ---- lookup ------------------------------------------------------------------------------------------------------
+    # ---- lookup ----
 
     def get(self, container_id: object) -> Container:
         """Return a container by id."""
         container = self.containers.get(container_id) if isinstance(container_id, str) else None
         if container is None:
-            raise ContainerNotFound(f"no container {container_id!r}; `list` shows those there are")
+            raise ContainerNotFound(f"no container {container_id!r}; use `list` to see all containers")
         return container
 
     def alive(self) -> list[Container]:
         """Return the containers that have processes."""
         return [entry for entry in self.containers.values() if entry.status != names.STATUS_EXITED]
 
-    # ---- create and start --------------------------------------------------------------------------------------------
+    # ---- create and start ----
 
     def launch(
         self,
@@ -96,7 +99,7 @@ class Supervisor:
         *,
         start: bool,
     ) -> None:
-        """Create a container and, if asked, start it. The same plan under the same id gets what is there."""
+        """Creates a container and optionally starts it. Repeating the same plan returns the existing container."""
         container_id = check_plan(plan, descriptors)
         message = marshal.dumps(plan, 2)  # type: ignore[arg-type]  # a TypedDict is a dict
         checksum = zlib.crc32(message)
@@ -104,7 +107,7 @@ class Supervisor:
         if existing is not None:
             if existing.checksum != checksum:
                 raise ContainerExists(
-                    f"container {container_id} exists with another plan; delete it first or take another id"
+                    f"container {container_id} exists with another plan; delete it first or use a different ID"
                 )
             if existing.status == names.STATUS_CREATING:
                 existing.on_settled.append(lambda error: done(existing, error))
@@ -172,8 +175,8 @@ class Supervisor:
         if child.device_rules == rules and not container.has_terminal:
             commit()
         else:
-            # Until it is ready the child makes devices itself, and its terminal; and nothing may be promised before its
-            # rules are set and its terminal is held.
+            # The child creates device nodes and its terminal during set-up. Commit only once it is ready, the device
+            # rules are applied and the terminal is stored.
             child.on_ready = lambda: self._complete(container, rules, commit)
         self.by_pid[container.pid] = container
         if container.oom_fd < 0:
@@ -203,7 +206,7 @@ class Supervisor:
             self._abort(container, error)
 
     def _commit(self, container: Container, request: bytes, *, start: bool) -> None:
-        """Write the state file, by which the container exists; then let it go on, if it is to."""
+        """Commits the container by writing its state file, then releases the child if `start` is set."""
         if not start:
             assert container.child is not None
             self.store.put(f"control:{container.id}", [container.child.channel.fileno()])
@@ -219,11 +222,11 @@ class Supervisor:
         try:
             container.child.channel.send(START)
         except OSError:
-            # It has failed already; what it said is waiting on the channel.
+            # The child has already failed. Its error report is queued on the channel.
             return
 
     def _on_child(self, container: Container) -> None:
-        """Follow the child: ready (created), executing and ended (running), failed."""
+        """Updates a container after its child has become ready, executed the program or failed."""
         child = container.child
         if child is None:
             return
@@ -240,10 +243,10 @@ class Supervisor:
                 child.channel.close()
                 self._settle(container, names.STATUS_RUNNING)
                 return
-            code, message = child.failure or (126, "its first process was killed while it was being set up")
+            code, message = child.failure or (126, "its init process was killed during set-up")
             oom = self.cgroups.oom_kills(container.cgroup) > 0
             if oom and child.failure is None:
-                message = "it ran out of memory while it was being set up; raise its memory limit"
+                message = "it ran out of memory during set-up; raise its memory limit"
             self._abort(container, StartFailed(f"container {container.id} did not start: {message}", code))
         elif child.ready and container.status == names.STATUS_CREATING and not container.started_at_unix_ms:
             container.warnings += child.warnings
@@ -258,7 +261,7 @@ class Supervisor:
             callback(None)
 
     def _abort(self, container: Container, error: Exception) -> None:
-        """Undo a container that did not come to run: nothing of it stays."""
+        """Removes every trace of a container that did not start, and reports the error to waiting callers."""
         self._release_slot(container)
         waiting, container.on_settled = container.on_settled, []
         child, container.child = container.child, None
@@ -272,7 +275,7 @@ class Supervisor:
             callback(error)
 
     def start(self, container: Container, done: Callable[[Exception | None], None]) -> None:
-        """Let a created container execute its program."""
+        """Starts a created container."""
         if container.status == names.STATUS_RUNNING:
             done(None)
             return
@@ -291,15 +294,15 @@ class Supervisor:
         try:
             container.child.channel.send(START)
         except OSError:
-            # It is gone already; its end on the channel says why.
+            # The child has already exited. The channel's handler reports the reason.
             return
         finally:
             self.store.drop(f"control:{container.id}")
 
-    # ---- ends --------------------------------------------------------------------------------------------------------
+    # ---- exits ----
 
     def apply_exit(self, pid: int, start: int, status: int, when_unix_ms: int) -> None:
-        """Apply an entry of the exit journal; again is fine."""
+        """Applies an exit journal entry. This is idempotent."""
         container = self.by_pid.get(pid)
         if container is not None and container.start_time == start:
             self.on_exit(container, status, when_unix_ms)
@@ -311,7 +314,7 @@ class Supervisor:
         try:
             entries = self.journal.read()
         except OSError as error:
-            log_failure("reading the exit journal, which is tried again", error)
+            log_failure("cannot read the exit journal (will retry)", error)
             self.loop.after(RETRY_S, self.read_exits)
             return
         for entry in entries:
@@ -323,14 +326,14 @@ class Supervisor:
             fdstore.send(self.store.channel, {"op": "consumed", "offset": offset})
 
     def on_exit(self, container: Container, status: int | None, when_unix_ms: int) -> None:
-        """Record the end of a container's first process: status >= 0 exit code, -N signal, None unknown."""
+        """Records the exit of a container. `status` is the exit code, -N for signal N, or None if unknown."""
         if container.status == names.STATUS_EXITED:
             return
         if container.child is not None:
             container.child.read()
             self._on_child(container)
             if container.status == names.STATUS_CREATING or container.id not in self.containers:
-                # It ended before its program ran: the failure has been reported, or will be by the end of its channel.
+                # It exited before its program ran. That is reported as a start failure when its channel closes.
                 return
         container.oom_killed = self.cgroups.oom_kills(container.cgroup) > 0
         container.status = names.STATUS_EXITED
@@ -360,7 +363,7 @@ class Supervisor:
             callback()
 
     def _release(self, container: Container) -> None:
-        """Give back what a container without processes does not need."""
+        """Releases the descriptors and the cgroup of a container that has exited."""
         self.by_pid.pop(container.pid, None)
         if container.pidfd >= 0:
             self.loop.forget(container.pidfd)
@@ -381,7 +384,7 @@ class Supervisor:
             container.input_fd = -1
         if container.cgroup:
             if container.shares_pids:
-                # With a process namespace of its own the kernel has ended the others with the first.
+                # The kernel kills the remaining processes only if the container has its own PID namespace.
                 self.cgroups.kill(container.cgroup)
             self.pool.remove_group(container.cgroup)
 
@@ -404,10 +407,10 @@ class Supervisor:
 
         self.loop.watch(fd, on_oom, self.cgroups.oom_events)
 
-    # ---- the rest ----------------------------------------------------------------------------------------------------
+    # ---- signals, deletion and updates ----
 
     def kill(self, container: Container, number: int, *, everyone: bool) -> None:
-        """Send a signal; to a paused container SIGKILL works too."""
+        """Sends a signal to a container. SIGKILL also works on a paused container."""
         if container.status == names.STATUS_EXITED:
             raise WrongState(f"container {container.id} has exited")
         if not 1 <= number < _signal.NSIG:
@@ -428,7 +431,7 @@ class Supervisor:
             self.cgroups.freeze(container.cgroup, frozen=False)
 
     def delete(self, container: Container, done: Callable[[], None], *, force: bool) -> None:
-        """Forget a container; `force` kills it first."""
+        """Deletes a container. With `force`, a running container is killed first."""
         if container.status == names.STATUS_EXITED:
             self._forget(container)
             done()
@@ -453,7 +456,7 @@ class Supervisor:
             self.kill(container, 9, everyone=False)
 
     def set_paused(self, container: Container, *, paused: bool) -> None:
-        """Freeze or thaw."""
+        """Pauses or resumes a container."""
         wanted = names.STATUS_RUNNING if paused else names.STATUS_PAUSED
         if container.status not in (names.STATUS_RUNNING, names.STATUS_PAUSED):
             raise WrongState(f"container {container.id} is {container.status}, not {wanted}")
@@ -463,14 +466,14 @@ class Supervisor:
             self._states.save(container)
 
     def update(self, container: Container, limits: LimitsPlan) -> list[str]:
-        """Change limits."""
+        """Changes a container's limits and returns any warnings."""
         if container.status == names.STATUS_EXITED:
             raise WrongState(f"container {container.id} has exited")
         return change_limits(self.cgroups, container.cgroup, limits)
 
 
 def _start_error(directory: str) -> list[str]:
-    """Return why a container did not start whose child found no supervisor to tell it to."""
+    """Returns the start error that a child wrote to disk because the supervisor was down."""
     try:
         fd = os.open(f"{directory}/{START_ERROR_FILE}", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

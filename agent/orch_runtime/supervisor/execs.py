@@ -1,8 +1,8 @@
-"""Commands run inside containers: health checks, `exec`.
+"""Runs commands inside containers, for health checks and `exec`.
 
-A command's output is collected, or it has streams of its own: stdin, stdout and stderr as descriptors, or one unix
-socket over which the end of a new terminal is sent. A command with streams of its own ends with its connection,
-unless it is left alone.
+A command's output is either captured or streamed. For streaming, the client sends stdin, stdout and stderr, or a Unix
+socket on which it receives the master of a new terminal. A streaming command is terminated when its client disconnects,
+unless it was detached.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MAX_TIMEOUT_MS = 24 * 3600 * 1000
 
 
 class Execs:
-    """Starts commands and answers when they end."""
+    """The commands that are running in containers."""
 
     def __init__(self, engine: Supervisor) -> None:
         self._engine = engine
@@ -51,17 +51,19 @@ class Execs:
 
     def _check(self, container: Container) -> None:
         if container.status != names.STATUS_RUNNING:
-            raise WrongState(f"container {container.id} is {container.status}; commands run in running ones only")
+            raise WrongState(f"container {container.id} is {container.status}; exec requires a running container")
         if self.running >= MAX_RUNNING:
             raise SupervisorRefused(f"{self.running} commands are running in containers; the limit is {MAX_RUNNING}")
 
     def collect(self, container: Container, request: dict[str, object], done: Done) -> None:
-        """Run a command and collect what it writes; `done` gets what protocol.ExecResult carries.
+        """Runs a command and captures its output. `done` receives the fields of `protocol.ExecResult`.
 
-        If the request has `reap`, every process that the command starts ends with it.
+        If the request sets `reap`, the command's descendants are killed when it exits.
 
         Raises:
-            WrongState, InvalidConfig, Refused: it cannot be run.
+            WrongState: The container is not running.
+            InvalidConfig: The request is invalid.
+            SupervisorRefused: Too many commands are running.
         """
         self._check(container)
         limit = _integer(request, "max_output_bytes", 65536, 0, names.MAX_EXEC_OUTPUT_BYTES)
@@ -90,10 +92,12 @@ class Execs:
         done: Done,
         started: Callable[[], None],
     ) -> KeptCommand:
-        """Run a command on streams of its own, which stay the caller's; `started` is called when it executes.
+        """Runs a command on the given descriptors, which the caller still owns. Calls `started` after execve.
 
         Raises:
-            WrongState, InvalidConfig, Refused: it cannot be run.
+            WrongState: The container is not running.
+            InvalidConfig: The request is invalid.
+            SupervisorRefused: Too many commands are running.
         """
         self._check(container)
         timeout_ms = _integer(request, "timeout_ms", 0, 0, MAX_TIMEOUT_MS)
@@ -134,8 +138,8 @@ class Execs:
         cgroups = self._engine.cgroups
         confined = restrict_mknod(confined, cgroups)
         join = cgroups.exec_paths(container.cgroup)
-        # A process is born into a process namespace, it cannot enter one: so its parent points there for a moment.
-        process.setns(container.pidfd, process.CLONE_NEWPID, f"processes of {container.id}")
+        # setns on a PID namespace affects only future children, so switch for the duration of the fork.
+        process.setns(container.pidfd, process.CLONE_NEWPID, f"PID namespace of {container.id}")
         try:
             pid, pidfd = process.clone3(process.CLONE_PARENT if is_kept else 0)
             if pid == 0:
@@ -153,7 +157,7 @@ class Execs:
                 finally:
                     os._exit(126)
         finally:
-            process.setns(self._own_pids_fd, process.CLONE_NEWPID, "own processes")
+            process.setns(self._own_pids_fd, process.CLONE_NEWPID, "the supervisor's PID namespace")
         return pid, pidfd
 
     def _on_exit(self, pid: int, start: int, status: int) -> None:
@@ -163,7 +167,7 @@ class Execs:
             command.finish(status if status >= 0 else 128 - status)
 
     def restore(self, container: Container) -> None:
-        """Take back the commands that were left alone in a container, and hang up those whose caller went with us."""
+        """Adopts a container's detached commands after a restart, and hangs up on the others."""
         for name in os.listdir(container.directory):
             number = name.removeprefix(RECORD_PREFIX)
             if number == name or not number.isdigit():
@@ -186,7 +190,7 @@ class Execs:
 
 
 def _nobody(_result: dict[str, object]) -> None:
-    """Nobody waits for it."""
+    """Discards the result of a command that has no client."""
 
 
 def _confined(container: Container, request: dict[str, object]) -> ProcessPlan:
@@ -225,7 +229,7 @@ def _texts(request: dict[str, object], key: str) -> list[str]:
 
 
 def _merge(base: ProcessPlan, request: dict[str, object]) -> ProcessPlan:
-    """Return the container's process with the command's arguments, environment on top, folder and user."""
+    """Returns the container's process plan with the request's arguments, environment, directory and user applied."""
     args = _texts(request, "args")
     if not args or not args[0]:
         raise InvalidConfig("args", "must name a program")

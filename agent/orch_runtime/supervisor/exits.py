@@ -1,4 +1,4 @@
-"""Reading the keeper's exit journal."""
+"""Reads the keeper's exit journal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _READ_BYTES = 65536
 
 
 class ExitJournal:
-    """The supervisor's place in ROOT/exits.journal. Entries may be read twice; whoever applies them must not mind."""
+    """A reader of ROOT/exits.journal. It may return an entry twice, so consumers must be idempotent."""
 
     def __init__(self, path: str) -> None:
         self._path = path

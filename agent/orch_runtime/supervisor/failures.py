@@ -1,4 +1,4 @@
-"""What went wrong and is not a caller's to hear: it is logged, and mostly tried again."""
+"""Logging of background failures that no client is waiting for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files that are there whole or not at all, and descriptors."""
+"""Atomic file writes and descriptor helpers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from orch_kernel import KernelError
 
 
 def replace_file(path: str, data: bytes) -> None:
-    """Write a file aside and rename it into its place.
+    """Replaces a file atomically.
 
     Raises:
-        KernelError: what was there is there still; mostly there is no room.
+        KernelError: The write failed, usually because the disk is full. The old file is unchanged.
     """
     try:
         fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -27,7 +27,7 @@ def replace_file(path: str, data: bytes) -> None:
 
 
 def close_all(descriptors: list[int]) -> None:
-    """Close those that are there: -1 stands for none."""
+    """Closes the descriptors, skipping any that are -1."""
     for fd in descriptors:
         if fd >= 0:
             os.close(fd)

@@ -1,9 +1,11 @@
-"""What a supervisor holds when its keeper dies, until the next supervisor has it.
+"""Hands descriptors over to the next supervisor when the keeper dies.
 
-With its keeper a supervisor's work is over: it must not compete with its successor. But a terminal lives only while
-somebody has its other end open, and the kernel tells the exit code of a process that somebody else reaps only through a
-pidfd that was there before. So the old supervisor stays, does nothing, and hands these over ROOT/estate.sock: first
-{"name":N} with descriptors, as the keeper does, then {"end":true}, to which the successor answers "taken".
+A supervisor stops serving when its keeper dies, so that it does not compete with its successor. It cannot simply exit,
+however. A terminal is hung up when its master closes, and the exit status of a process that something else reaps is
+only available through a pidfd opened earlier.
+
+The old supervisor therefore waits on ROOT/estate.sock. Like the keeper, it sends {"name":N} with descriptors for each
+entry and then {"end":true}. The successor responds with "taken".
 """
 
 from __future__ import annotations
@@ -27,18 +29,18 @@ END_PREFIX = "end:"
 _SOCKET_NAME = "estate.sock"
 _TAKEN = b"taken"
 _ANSWER_S = 10.0
-#: How long exit codes are kept for a successor once all containers have ended.
+#: How long to wait for a successor once all containers have exited.
 _KEPT_S = 600.0
 
 
 def leave_estate(engine: Supervisor) -> NoReturn:
-    """End this process, but not before a successor has what containers would lose with it."""
+    """Waits until a successor has taken over the containers' descriptors, then exits."""
     try:
         held = dict(_held(engine))
         if held:
             _hold(f"{engine.root}/{_SOCKET_NAME}", held)
     except Exception as error:
-        log_failure("keeping terminals and exit codes for the next supervisor", error)
+        log_failure("cannot hand over terminals and exit codes to the next supervisor", error)
     os._exit(0)
 
 
@@ -63,7 +65,7 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
     listener.bind(path)
     os.chmod(path, 0o600)
     listener.listen(1)
-    # All else goes: whoever waits for an answer, or for the end of a channel, learns that nobody is here.
+    # Close everything else, so that clients and children see end of file instead of waiting.
     _close_all_but({0, 1, 2, listener.fileno(), *(fd for descriptors in held.values() for fd in descriptors)})
     lives = select.poll()
     for name, descriptors in held.items():
@@ -86,7 +88,7 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
                 if heir.recv(len(_TAKEN)) == _TAKEN:
                     return
             except OSError:
-                continue  # it died over it: the next one comes
+                continue  # the successor died during the handover; wait for the next one
 
 
 def _close_all_but(kept: set[int]) -> None:
@@ -98,14 +100,14 @@ def _close_all_but(kept: set[int]) -> None:
 
 
 def inherit(root: str, store: fdstore.FdStore) -> None:
-    """Take what the last supervisor holds, if its keeper died before it, and store it with the new keeper."""
+    """Receives descriptors from a previous supervisor whose keeper died, and stores them in the new keeper."""
     path = f"{root}/{_SOCKET_NAME}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.settimeout(_ANSWER_S)
         try:
             connection.connect(path)
         except OSError:
-            return  # mostly there is none
+            return  # the usual case: no handover is pending
         try:
             while True:
                 message, descriptors = fdstore.receive(connection)
@@ -117,4 +119,4 @@ def inherit(root: str, store: fdstore.FdStore) -> None:
             os.unlink(path)
             connection.send(_TAKEN)
         except OSError as error:
-            log_failure("taking over terminals and exit codes from the last supervisor", error)
+            log_failure("cannot take over terminals and exit codes from the previous supervisor", error)

@@ -1,4 +1,4 @@
-"""What a launch takes in before there is a process: the plan, its network namespace, its streams."""
+"""Prepares a container launch: checks the plan, opens namespaces and creates the standard streams."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ _HOST_ROOT_IN_MOUNTS = IdMap((1 << 31) - 2, 0, 1)
 
 
 def check_plan(plan: object, descriptors: list[int]) -> str:
-    """Check as much of a plan as keeps a wrong one from doing harm here; the rest fails in the child."""
+    """Checks the parts of a plan that could harm the supervisor and returns its ID.
+
+    Other errors surface in the child.
+    """
     if not isinstance(plan, dict):
-        raise InvalidConfig("plan", "must be an object made by compile_config")
+        raise InvalidConfig("plan", "must be an object created by compile_config")
     missing = {
         "id",
         "rootfs",
@@ -43,14 +46,12 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
         "bundle",
     } - plan.keys()
     if missing:
-        raise InvalidConfig("plan", f"lacks {', '.join(sorted(missing))}; make plans with compile_config")
+        raise InvalidConfig("plan", f"lacks {', '.join(sorted(missing))}; create plans with compile_config")
     if descriptors and plan.get("terminal") is not None:
-        raise InvalidConfig(
-            "process.terminal", "goes with a log, not with streams of the caller's: leave one of them out"
-        )
+        raise InvalidConfig("process.terminal", "cannot be combined with client-supplied streams; omit one of them")
     container_id = plan["id"]
     if not isinstance(container_id, str) or not container_id or "/" in container_id or container_id.startswith("."):
-        raise InvalidConfig("plan.id", f"{container_id!r} is not a container id")
+        raise InvalidConfig("plan.id", f"{container_id!r} is not a valid container ID")
     return container_id
 
 
@@ -68,7 +69,7 @@ def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
 
 
 def open_netns(plan: Plan) -> int:
-    """Open the network namespace that a container joins; -1 when it has its own or the host's."""
+    """Opens the network namespace that a container joins. Returns -1 if it uses a new one or the host's."""
     if plan["network"] != "path":
         return -1
     try:
@@ -78,10 +79,10 @@ def open_netns(plan: Plan) -> int:
 
 
 def open_userns(plan: Plan, *more: IdMap) -> int:
-    """Create a user namespace with the container's ids and `more`; -1 when the container has none.
+    """Creates a user namespace that maps the container's IDs and `more`. Returns -1 if the plan has none.
 
     Raises:
-        SupervisorRefused: the kernel does not create it.
+        SupervisorRefused: The kernel refused to create the namespace.
     """
     ids = plan["process"].get("userns")
     if ids is None:
@@ -97,26 +98,27 @@ def open_userns(plan: Plan, *more: IdMap) -> int:
 
 
 def refuse_the_last_descriptors() -> None:
-    """Keep some descriptors for those who call, and for ends.
+    """Checks that enough descriptors remain for accepting clients and handling exits.
 
     Raises:
-        SupervisorRefused: there are only those left.
+        SupervisorRefused: Only the reserved descriptors are left.
     """
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    # The folder's size is their number since Linux 6.2. The newest one's number would say little: what was closed since
-    # the last start leaves low ones free, however many are in use.
+    # Since Linux 6.2 the size of this directory is the number of open descriptors. The newest descriptor's number is
+    # not a good estimate, because the kernel reuses low numbers.
     used = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
     if used >= most - _KEPT_DESCRIPTORS:
         raise SupervisorRefused(
-            f"the runtime has nearly all of the {most} files open that it may: end containers, "
-            "or raise LimitNOFILE of the node's service"
+            f"the runtime is close to its limit of {most} open files; stop some containers or raise "
+            "LimitNOFILE of the node's service"
         )
 
 
 def make_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[int], int]:
-    """Return the container's stdin, stdout and stderr (-1 is /dev/null), our ends of its output, and that of its input.
+    """Returns the container's standard streams (-1 for /dev/null), the output readers and the stdin writer.
 
-    A terminal is the child's to make: it stands in for all three, and its output needs one pipe on our side.
+    If the plan has a terminal, the child creates it and uses it for all three streams. The supervisor then needs only
+    one pipe, to buffer its output.
     """
     if descriptors:
         return descriptors, [], -1
@@ -130,7 +132,7 @@ def make_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[in
 
 
 def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
-    """Make the pipes that the plan wants; returns our end of the input."""
+    """Creates the pipes that the plan needs and returns the write end of stdin, or -1."""
     if plan.get("terminal") is not None:
         reader, both = _make_pipe()
         os.close(both)
@@ -152,9 +154,10 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
 
 
 def _make_pipe() -> tuple[int, int]:
-    """Return (read end, both ends): the container holds both ends of its pipes.
+    """Creates a pipe and returns its read end and a read-write descriptor for the container.
 
-    So its writes never fail with EPIPE and its input never ends, whoever of us dies; they wait.
+    Because the container holds both ends, it blocks instead of getting EPIPE or end of file if the supervisor or keeper
+    dies.
     """
     reader, writer = os.pipe2(os.O_CLOEXEC)
     os.close(writer)
@@ -166,7 +169,7 @@ def _make_pipe() -> tuple[int, int]:
 
 
 def hand_over(pool: ChildPool, container: Container, plan: Plan, descriptors: list[int]) -> tuple[list[int], int]:
-    """Give the plan to a child, which sets itself up from now on; returns our ends of its output and its input."""
+    """Sends the plan to a child, which starts its set-up. Returns the output readers and the stdin writer."""
     ours: list[int] = []
     theirs = list(descriptors)
     try:

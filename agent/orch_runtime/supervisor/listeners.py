@@ -1,7 +1,8 @@
-"""Those who are attached to a container: they get its output as it comes, and write to its input by themselves.
+"""Attaches clients to a container's output and input.
 
-Whoever attaches brings the writing ends of two pipes. The keeper holds them too, so that attachments outlive the
-supervisor; they end when the container does, or when nobody reads them any more.
+A client sends the write ends of two pipes and receives a descriptor for the container's input. The keeper also holds
+the pipes, so an attachment survives a supervisor restart. It lasts until the container exits or the client closes the
+read ends.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _PREFIX = "attach:"
 
 
 class AttachedClient:
-    """One who is attached. What it does not read in time is left out, and told: a program never waits for it."""
+    """An attached client. If it reads too slowly, output is dropped with a notice, so the container never blocks."""
 
     def __init__(self, loop: Loop, descriptors: list[int], on_gone: Callable[[AttachedClient], None]) -> None:
         self._loop = loop
@@ -34,17 +35,19 @@ class AttachedClient:
         self._left_out = 0
         for fd in descriptors:
             os.set_blocking(fd, False)
-            # No event but the one that cannot be masked: its reader is gone.
+            # With an empty mask, epoll still reports that the read end was closed.
             loop.watch(fd, lambda _events: self.close(), 0)
 
     def give(self, stream: str, data: bytes) -> None:
-        """Pass on what a container has written."""
+        """Forwards container output to the client."""
         fd = self._descriptors.get(stream, -1)
         if fd < 0:
             return
         try:
             if self._left_out:
-                os.write(fd, f"\r\n[orch: {self._left_out} bytes left out: they were not read in time]\r\n".encode())
+                os.write(
+                    fd, f"\r\n[orch: {self._left_out} bytes dropped because the client read too slowly]\r\n".encode()
+                )
                 self._left_out = 0
             self._left_out = len(data) - os.write(fd, data)
         except BlockingIOError:
@@ -53,7 +56,7 @@ class AttachedClient:
             self.close()
 
     def close(self) -> None:
-        """Let it go; it reads to the end what it was given."""
+        """Detaches the client, which can still read any buffered output."""
         descriptors, self._descriptors = self._descriptors, {}
         for fd in descriptors.values():
             self._loop.forget(fd)
@@ -74,19 +77,21 @@ def _listen(engine: Supervisor, container: Container, name: str, descriptors: li
 
 
 def attach(engine: Supervisor, container: Container, descriptors: list[int]) -> dict[str, object]:
-    """Attach a caller who sent [socket, stdout, stderr]; the container's input, if it has one, goes over the socket.
+    """Attaches a client that sent [socket, stdout, stderr]. The container's input, if any, is sent over the socket.
 
     Raises:
-        InvalidConfig, WrongState, Refused: it cannot be attached.
+        InvalidConfig: The number of descriptors is wrong.
+        WrongState: The container has exited or its output is not captured.
+        SupervisorRefused: Too many clients are attached.
     """
     if len(descriptors) != 3:
-        raise InvalidConfig("descriptors", "must be a unix socket and the writing ends of two pipes")
+        raise InvalidConfig("descriptors", "must be a Unix socket and the write ends of two pipes")
     if container.status == names.STATUS_EXITED:
         raise WrongState(f"container {container.id} has exited")
     if container.log is None:
-        raise WrongState(f"the output of container {container.id} goes nowhere (no logging): nothing can be attached")
+        raise WrongState(f"cannot attach to container {container.id}: its output is discarded (no logging)")
     if len(container.log.listeners) >= MAX_LISTENERS:
-        raise SupervisorRefused(f"{MAX_LISTENERS} are attached to container {container.id} already; let one leave")
+        raise SupervisorRefused(f"container {container.id} already has {MAX_LISTENERS} attached clients; detach one")
     name = f"{_PREFIX}{container.id}:{os.urandom(6).hex()}"
     engine.store.put(name, descriptors[1:])
     _listen(engine, container, name, [os.dup(fd) for fd in descriptors[1:]])
@@ -98,7 +103,7 @@ def attach(engine: Supervisor, container: Container, descriptors: list[int]) -> 
 
 
 def restore(engine: Supervisor) -> None:
-    """Take back those who were attached when the last supervisor died."""
+    """Restores the attachments that existed when the previous supervisor exited."""
     for name in [entry for entry in engine.store.restored if entry.startswith(_PREFIX)]:
         container = engine.containers.get(name.removeprefix(_PREFIX).rpartition(":")[0])
         if container is not None and container.log is not None and container.status != names.STATUS_EXITED:

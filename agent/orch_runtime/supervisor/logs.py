@@ -1,9 +1,10 @@
-"""Container output to files in Docker's json-file format, with rotation.
+"""Writes container output to rotated files in Docker's json-file format.
 
-A line is copied out of the pipe (tee), written to the file, and only then consumed: a supervisor killed at any moment
-may repeat a line but
-loses none. An incomplete line stays in the pipe until its end comes, it grows to 16 KiB, or the writer is gone.
-Bytes that are not UTF-8 are stored as the escapes U+DC80 to U+DCFF (PEP 383), so the reader can restore them.
+Each line is copied from the pipe with tee(2), written to the file and only then consumed. Killing the supervisor can
+therefore duplicate a line but never lose one. An incomplete line stays in the pipe until it is terminated, reaches 16
+KiB or the container exits.
+
+Bytes that are not valid UTF-8 are stored as the escapes U+DC80 to U+DCFF (PEP 383), so the reader can restore them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ LINE_BYTES = 16384
 _READ_BYTES = 65536
 _ROUNDS = 16
 _EDGE_READ = 1 | (1 << 31)
-_TERMINAL_BYTES = 4096  # what a pipe takes whole or not at all
+_TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
 
 
@@ -38,7 +39,8 @@ class LogFile:
         self._max_files = max(max_files, 1)
         self._fd = -1
         self._size = 0
-        # A line that the disk had no room for the end of; readers pass over it, if it ends before the next.
+        # Whether a full disk truncated the last line. It needs a newline before the next record so that readers can
+        # skip it.
         self._is_torn = False
         self.dropped = 0
 
@@ -61,7 +63,7 @@ class LogFile:
         self._open()
 
     def write(self, lines: list[bytes]) -> None:
-        """Append lines; what cannot be written (disk full, folder gone) is dropped and counted, never waited for."""
+        """Appends lines. If writing fails, for example on a full disk, they are dropped and counted."""
         position = 0
         while position < len(lines):
             begin = position
@@ -98,7 +100,10 @@ def timestamp() -> str:
 
 
 def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
-    """Return the records in data and how many bytes they take; an unfinished line waits unless long or last."""
+    """Splits data into records and returns them with the number of bytes consumed.
+
+    An incomplete line is held back unless it is too long or `at_end` is set.
+    """
     records: list[bytes] = []
     position = 0
     while position < len(data):
@@ -117,9 +122,9 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
 
 
 class LogPump:
-    """Moves the output of one container from its pipes to its file, and to those who are attached.
+    """A pump that copies a container's output from its pipes to its log file and attached clients.
 
-    What a program writes to a terminal goes into a pipe first, so that an unfinished line outlives this process.
+    Terminal output is first written to a pipe, so that an incomplete line survives a supervisor restart.
     """
 
     def __init__(
@@ -135,7 +140,7 @@ class LogPump:
         self._scratch = scratch
         self._open: dict[int, str] = dict(zip(descriptors, ("stdout", "stderr"), strict=False))
         self.listeners: list[AttachedClient] = []
-        # How much of what is in a pipe the listeners have had already.
+        # For each pipe, the number of unconsumed bytes that attached clients have already received.
         self._told = dict.fromkeys(descriptors, 0)
         self._terminal = self._terminal_pipe = -1
         if has_terminal:
@@ -153,12 +158,12 @@ class LogPump:
 
     @property
     def dropped(self) -> int:
-        """Lines that could not be written."""
+        """The number of lines that could not be written."""
         return self._file.dropped if self._file is not None else 0
 
     @property
     def descriptors(self) -> list[int]:
-        """The pipes that are still read, in their order."""
+        """The pipes that are still open, stdout first."""
         return list(self._open)
 
     def _on_ready(self, fd: int) -> Callable[[int], None]:
@@ -169,7 +174,8 @@ class LogPump:
         rounds = 0
         while stream is not None:
             if rounds == _ROUNDS and not at_end:
-                # One chatty container must not starve the others; the edge is gone, so come back by timer.
+                # Yield so that a noisy container cannot starve others. The watch is edge-triggered, so resume from a
+                # timer.
                 self._loop.after(0, lambda: self._pump(fd, at_end=False))
                 return
             rounds += 1
@@ -208,7 +214,7 @@ class LogPump:
             os.close(fd)
 
     def follow_terminal(self, terminal: int) -> None:
-        """Take in what is written to a terminal, which stays the caller's, as if it came by the first pipe."""
+        """Logs a terminal's output as stdout. The caller still owns the descriptor."""
         self._terminal = terminal
         os.set_blocking(terminal, False)
         self._loop.watch(terminal, lambda _events: self._read_terminal(_ROUNDS), _EDGE_READ)
@@ -220,20 +226,20 @@ class LogPump:
             try:
                 data = os.read(self._terminal, _TERMINAL_BYTES)
             except OSError:
-                # Nothing is there, or nobody has the terminal open (EIO): it may be opened again.
+                # No data, or the slave side is closed (EIO). It may be reopened later.
                 return
             pipe = next(iter(self._open))
             try:
                 os.write(self._terminal_pipe, data)
             except BlockingIOError:
-                # Unfinished lines take whole pages of a pipe: written as they are they make room.
+                # Fragments of an incomplete line can fill the pipe's pages. Flush them to make room.
                 self._pump(pipe, at_end=True)
                 os.write(self._terminal_pipe, data)
             self._pump(pipe, at_end=False)
         self._loop.after(0, lambda: self._read_terminal(_ROUNDS))
 
     def finish(self) -> None:
-        """Write what is left in the pipes, unfinished lines too, and close everything."""
+        """Flushes the remaining output, including incomplete lines, and closes all descriptors."""
         if self._terminal >= 0:
             self._read_terminal(_LAST_ROUNDS)
             self._loop.forget(self._terminal)

@@ -1,4 +1,4 @@
-"""The supervisor's process: started by the keeper, with the fd store on descriptor 3."""
+"""The supervisor's entry point. The keeper starts it with the descriptor store on descriptor 3."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SOCKET_NAME = "runtime.sock"
 
 
 def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
-    """Return the listening socket: the one the keeper held, so that callers wait during a restart, or a new one."""
+    """Restores or creates the listening socket. The keeper holds it so that clients queue during a restart."""
     restored = store.restored.pop("listen", None)
     if restored is not None:
         return socket.socket(fileno=restored[0])
@@ -45,14 +45,17 @@ def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
 
 
 def _await_turn(root: str, channel: socket.socket) -> bool:
-    """Wait until the last supervisor has let go, as two would take each other's sockets; False if the keeper is gone.
+    """Waits for the lock that keeps two supervisors from replacing each other's sockets.
 
-    The lock is held until this process ends, or has put up what its successor is to have.
+    The lock is held until this process exits or starts a handover.
+
+    Returns:
+        False if the keeper died in the meantime.
     """
     lock = os.open(f"{root}/supervisor.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     fcntl.flock(lock, fcntl.LOCK_EX)
     keeper = select.poll()
-    keeper.register(channel, 0)  # no event but the one that cannot be masked: its end
+    keeper.register(channel, 0)  # an empty mask still reports a hang-up
     return not keeper.poll(0)
 
 
@@ -61,7 +64,7 @@ def _on_keeper(engine: Supervisor, channel: socket.socket) -> None:
     for fd in descriptors:
         os.close(fd)
     if message is None:
-        # The keeper is dead. Containers live on; its successor starts ours, which finds them by their state files.
+        # The keeper has died. Containers keep running, and the next supervisor adopts them from their state files.
         leave_estate(engine)
     engine.read_exits()
 
@@ -73,13 +76,13 @@ def _log_callback_error(error: Exception) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Run as a ward of the keeper: --root ROOT --cgroup-parent PARENT [--pool N]."""
+    """Runs the supervisor: --root ROOT --cgroup-parent PARENT [--pool N]."""
     sys.stderr = Complaints()
     options = dict(zip(arguments[::2], arguments[1::2], strict=True))
     root = options["--root"]
     store = fdstore.FdStore.from_environment()
     if store.fileno() < 0:
-        sys.stderr.write("supervisor: it is started by the keeper, which gives it descriptor 3\n")
+        sys.stderr.write("supervisor: must be started by the keeper\n")
         return 2
     store.restore()
     process.prctl(process.PR_SET_DUMPABLE, 0)
@@ -101,7 +104,7 @@ def main(arguments: list[str]) -> int:
     engine.publish = server.publish
     loop.on_quiet = pool.refill
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(engine, store.channel), select.EPOLLIN)
-    # Forks share this memory: a collection would write to every object and unshare it.
+    # Children share this memory copy-on-write. A collection would touch every object and force copies.
     gc.collect()
     gc.disable()
     gc.freeze()

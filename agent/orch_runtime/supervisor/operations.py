@@ -1,4 +1,4 @@
-"""What each request does."""
+"""The supervisor's request handlers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _LIMIT_NAMES = {
 
 
 class Operations:
-    """One method for each operation of the protocol."""
+    """The handlers, one per protocol operation."""
 
     def __init__(self, engine: Supervisor, execs: Execs) -> None:
         self.engine = engine
@@ -157,14 +157,14 @@ class Operations:
         command = self._running.get((connection, of)) if isinstance(of, int) else None
         if command is None:
             raise ContainerNotFound(
-                f"no command with the request number {of!r} runs on this connection; it may have ended"
+                f"no command with request number {of!r} is running on this connection; it may have exited"
             )
         return command
 
     def _exec_leave(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
-        """Let a command go on without its caller, who sends its ends of the streams; `exec` is as for a signal."""
+        """Detaches the command whose request number is `exec`. The client sends its ends of the streams."""
         try:
             of = message.get("exec")
             command = self._command(connection, of)
@@ -178,7 +178,7 @@ class Operations:
     def _exec_signal(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        """Signal a command that was started on this connection: `exec` is the number of its request."""
+        """Signals the command on this connection whose request number is `exec`."""
         number = message.get("signal")
         if not isinstance(number, int) or not 1 <= number < 65:
             raise InvalidConfig("signal", "must be a number between 1 and 64")
@@ -260,7 +260,9 @@ class Operations:
         engine = self.engine
         alive = engine.alive()
         if alive and not message.get("force"):
-            raise SupervisorRefused(f"{len(alive)} containers are there; delete them first, or shut down with force")
+            raise SupervisorRefused(
+                f"{len(alive)} containers are still running; delete them first, or shut down with force"
+            )
         engine.closing = True
         remaining = {container.id for container in alive}
 

@@ -1,4 +1,4 @@
-"""What a new supervisor finds: state files, the journal, the descriptors that the keeper held."""
+"""Rebuilds the supervisor's state from the state files, the exit journal and the descriptor store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _LOOKED_AT = 64
 
 
 def recover(engine: Supervisor, execs: Execs) -> None:
-    """Fill the engine's table, apply exits that happened meanwhile, remove what belongs to no container."""
+    """Adopts existing containers, applies missed exits and removes orphaned resources."""
     folder = f"{engine.root}/containers"
     os.makedirs(folder, 0o700, exist_ok=True)
     exits = {(pid, start): (status, when) for pid, start, status, when in engine.journal.read()}
@@ -45,14 +45,14 @@ def recover(engine: Supervisor, execs: Execs) -> None:
                 if container.status != names.STATUS_EXITED:
                     execs.restore(container)
             except Exception as error:
-                log_failure(f"adopting container {container_id}", error)
+                log_failure(f"cannot adopt container {container_id}", error)
     restore_listeners(engine)
-    # What was read while one container was being adopted may tell the end of another, adopted before.
+    # Entries read while adopting one container may concern another that was adopted earlier.
     for (pid, start), (status, when) in exits.items():
         engine.apply_exit(pid, start, status, when)
     _drop_stale(engine)
     _sweep_groups(engine)
-    # Exits that came while this ran were journaled without anyone to wake.
+    # The keeper may have journaled exits during recovery without sending a notification.
     engine.loop.after(0.0, engine.read_exits)
 
 
@@ -65,7 +65,7 @@ def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int]
         return
     pidfd = _restore_pidfd(engine, container)
     if pidfd < 0 or start_time(container.pid) != container.start_time:
-        # Gone; either the journal has it since we read it, or its keeper died before it could write.
+        # The process is gone. Either its exit was journaled after the first read, or its keeper died before writing it.
         for pid, start, status, when in engine.journal.read():
             exits[(pid, start)] = (status, when)
         ended = exits.get((container.pid, container.start_time))
@@ -83,10 +83,7 @@ def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int]
 
 
 def _restore_pidfd(engine: Supervisor, container: Container) -> int:
-    """Take back the handle by which the end of a container is told whose keeper has died, or open a new one.
-
-    Returns -1 if there is none any more.
-    """
+    """Returns the stored pidfd of an orphaned container, or opens a new one. Returns -1 if the process is gone."""
     restored = engine.store.restored.pop(f"{END_PREFIX}{container.id}", None)
     if restored is not None:
         return restored[0]
@@ -96,12 +93,12 @@ def _restore_pidfd(engine: Supervisor, container: Container) -> int:
         return -1
     if start_time(container.pid) == container.start_time:
         return pidfd
-    os.close(pidfd)  # another process has the number now
+    os.close(pidfd)  # the PID has been reused
     return -1
 
 
 def _restore_control(engine: Supervisor, container: Container) -> None:
-    """Take back the channel of a created container; send a start that may not have been sent."""
+    """Restores a created container's control channel, or resends a start message that may have been lost."""
     restored = engine.store.restored.pop(f"control:{container.id}", None)
     if restored is None:
         return
@@ -137,7 +134,7 @@ def _restore_log(engine: Supervisor, container: Container) -> LogPump | None:
 
 
 def _restore_input(engine: Supervisor, container: Container) -> None:
-    """Take back the other end of the container's input; that of a terminal is found nowhere but where it was held."""
+    """Restores the write end of a container's input. Unlike a pipe, a terminal master cannot be reopened."""
     held = engine.store.restored.pop(f"input:{container.id}", None)
     if held is None:
         held = _reopen_pipes(engine, container, [container.input_pipe], os.O_WRONLY) if container.input_pipe else []
@@ -150,9 +147,9 @@ def _restore_input(engine: Supervisor, container: Container) -> None:
 
 
 def _reopen_pipes(engine: Supervisor, container: Container, inodes: list[int], mode: int) -> list[int]:
-    """Find pipes by their inodes through the container's processes, when the keeper that held them is gone too.
+    """Reopens pipes through /proc/PID/fd of the container's processes after the keeper has died.
 
-    Its first process may have none: that of `init: true` closes its own.
+    Checking PID 1 is not enough, because the init process of `init: true` closes its standard streams.
     """
     found: dict[int, int] = {}
     for pid in engine.cgroups.processes(container.cgroup)[:_LOOKED_AT]:
@@ -170,7 +167,7 @@ def _reopen_pipes(engine: Supervisor, container: Container, inodes: list[int], m
 
 
 def parent_of(pid: int) -> int:
-    """Return field 4 of /proc/PID/stat."""
+    """Returns the parent PID (field 4 of /proc/PID/stat), or 0 if the process is gone."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return int(file.read().rpartition(b")")[2].split()[1])
@@ -179,7 +176,7 @@ def parent_of(pid: int) -> int:
 
 
 def _zombie_status(pid: int) -> int | None:
-    """Return field 52 of /proc/PID/stat, the wait status of a process that ended but was not reaped."""
+    """Returns the wait status of a zombie (field 52 of /proc/PID/stat), or None if the process is not one."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
@@ -189,13 +186,13 @@ def _zombie_status(pid: int) -> int | None:
 
 
 def _told_by(pidfd: int) -> int | None:
-    """Return the exit code, or -N for signal N, of a process that another one has reaped, if the kernel tells it."""
+    """Returns the exit code (-N for signal N) of an already reaped process, or None if it is unavailable."""
     status = process.exit_status_of_pidfd(pidfd) if pidfd >= 0 else None
     return None if status is None else os.waitstatus_to_exitcode(status)
 
 
 def _watch_orphan(engine: Supervisor, container: Container) -> None:
-    """Watch a container whose keeper died: no journal will tell its end, but its pidfd can (Linux 6.15)."""
+    """Watches a container whose keeper died. Its exit is not journaled, so it is read from the pidfd (Linux 6.15)."""
     pidfd = container.pidfd
     container.is_orphan = True
     engine.store.put(f"{END_PREFIX}{container.id}", [pidfd])

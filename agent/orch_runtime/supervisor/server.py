@@ -1,4 +1,4 @@
-"""The runtime's socket: connections, requests, answers, events."""
+"""The server side of the supervisor protocol."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MAX_WAITING = 8192
 
 
 class ClientConnection:
-    """One client."""
+    """A connection from a client."""
 
     def __init__(self, server: SupervisorServer, sock: socket.socket) -> None:
         self._server = server
@@ -37,7 +37,7 @@ class ClientConnection:
         self._waiting: list[bytes] = []
         self.subscribed = False
         self.closed = False
-        # What ends with the client: commands that it runs on its own streams.
+        # Callbacks that hang up on the client's streaming commands, by request number.
         self.on_close: dict[int, Callable[[], None]] = {}
         sock.setblocking(False)
         enlarge_buffers(sock, names.MAX_MESSAGE_BYTES * 2)
@@ -65,12 +65,12 @@ class ClientConnection:
         self._server.handle(self, raw, received(ancillary), truncated=bool(flags & socket.MSG_TRUNC))
 
     def send(self, message: dict[str, object]) -> None:
-        """Send, or queue while the client does not read; one that lets the queue fill is disconnected."""
+        """Sends or queues a message. Disconnects the client if its queue overflows."""
         if self.closed:
             return
         data = json.dumps(message, separators=(",", ":")).encode()
         if len(data) > names.MAX_MESSAGE_BYTES:
-            why = f"the answer has {len(data)} bytes and the limit is {names.MAX_MESSAGE_BYTES} bytes"
+            why = f"the response has {len(data)} bytes and the limit is {names.MAX_MESSAGE_BYTES} bytes"
             self.send({"seq": message.get("seq"), "error": {"kind": ProtocolFailure.kind, "message": why}})
             return
         if not self._waiting:
@@ -100,7 +100,7 @@ class ClientConnection:
         self._server.loop.change(self._socket.fileno(), events.READ)
 
     def close(self) -> None:
-        """Disconnect; answers still to come are dropped, as the client will ask again."""
+        """Closes the connection. Pending responses are dropped, and the client is expected to retry."""
         if not self.closed:
             self.closed = True
             self._server.connections.discard(self)
@@ -112,7 +112,7 @@ class ClientConnection:
 
 
 class SupervisorServer:
-    """Accepts connections and hands requests to their handlers."""
+    """A server that accepts connections and dispatches requests to handlers."""
 
     def __init__(self, loop: Loop, listener: socket.socket, handlers: dict[str, Handler]) -> None:
         self.loop = loop
@@ -129,19 +129,19 @@ class SupervisorServer:
         except BlockingIOError:
             return
         except OSError as error:
-            # No descriptor is free, say: the caller waits meanwhile, and we do something else.
-            log_failure("accepting a connection, which is tried again", error)
+            # Probably out of descriptors. Leave the client in the backlog and pause to avoid a busy loop.
+            log_failure("cannot accept a connection (will retry)", error)
             self.loop.forget(self._listener.fileno())
             self.loop.after(RETRY_S, lambda: self.loop.watch(self._listener.fileno(), self._accept))
             return
         if len(self.connections) >= MAX_CONNECTIONS:
-            log(WARNING, f"supervisor: refused a connection: there are {MAX_CONNECTIONS}")
+            log(WARNING, f"supervisor: refused a connection: the limit is {MAX_CONNECTIONS}")
             sock.close()
             return
         self.connections.add(ClientConnection(self, sock))
 
     def handle(self, connection: ClientConnection, raw: bytes, descriptors: list[int], *, truncated: bool) -> None:
-        """Answer one request, now or later."""
+        """Dispatches a request. The handler may respond immediately or later."""
         seq = -1
         try:
             message = _parse(raw, truncated=truncated)
@@ -155,7 +155,7 @@ class SupervisorServer:
                 os.close(fd)
 
     def fail(self, connection: ClientConnection, seq: int, error: Exception) -> None:
-        """Answer with an error; one that is not ours is a defect and is logged."""
+        """Sends an error response. An unexpected exception indicates a bug and is also logged."""
         if isinstance(error, (RuntimeFailure, KernelError)):
             content = {**error.details(), "kind": error.kind, "message": str(error)}
         else:

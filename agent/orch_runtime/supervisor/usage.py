@@ -1,4 +1,4 @@
-"""Usage of a container: its group's figures and its network counters."""
+"""Collects a container's cgroup statistics and network counters."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _COLUMNS = (
 
 
 def network_usage(text: str) -> list[dict[str, object]]:
-    """Parse /proc/PID/net/dev; loopback is left out."""
+    """Parses /proc/PID/net/dev, skipping the loopback interface."""
     interfaces: list[dict[str, object]] = []
     for line in text.splitlines()[2:]:
         name, _, rest = line.partition(":")
@@ -38,7 +38,7 @@ def network_usage(text: str) -> list[dict[str, object]]:
 
 
 def container_usage(cgroups: CgroupBackend, container: Container) -> dict[str, object]:
-    """Return what protocol.ContainerStats carries."""
+    """Returns the fields of `protocol.ContainerStats`."""
     return {
         "id": container.id,
         "started_at_unix_ms": container.started_at_unix_ms,

@@ -1,4 +1,4 @@
-"""Terminals and signals of what runs in the foreground."""
+"""Terminal and signal handling for foreground containers."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _RECEIVE_TIMEOUT_S = 10.0
 
 
 def connect_console(path: str) -> int:
-    """Connect to the caller's `--console-socket`; returns the descriptor.
+    """Connects to `--console-socket` and returns the descriptor.
 
     Raises:
-        InvalidConfig: nobody listens there.
+        InvalidConfig: The connection failed.
     """
     folder_fd = -1
     try:
         folder_fd = os.open(os.path.dirname(path) or ".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
-        # By the folder's descriptor: the path may be longer than the 107 bytes of an address.
+        # Go through the directory's descriptor, because a socket address is limited to 107 bytes.
         connection.connect(f"/proc/self/fd/{folder_fd}/{os.path.basename(path)}")
     except OSError as error:
         raise InvalidConfig("--console-socket", f"{path}: {error.strerror}") from error
@@ -37,32 +37,32 @@ def connect_console(path: str) -> int:
 
 
 def own_console() -> tuple[_socket.socket, int]:
-    """Return our end, and the program's, of a pair over which a terminal comes to us."""
+    """Creates a socket pair for receiving a terminal, and returns our end and the child's."""
     ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_STREAM)
     return ours, theirs.detach()
 
 
 def receive_terminal(console: _socket.socket) -> int:
-    """Receive the terminal's descriptor.
+    """Receives the terminal's master descriptor.
 
     Raises:
-        StartFailed: none comes.
+        StartFailed: The container did not send it.
     """
     console.settimeout(_RECEIVE_TIMEOUT_S)
     try:
         _, ancillary, _, _ = console.recvmsg(64, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
     except OSError as error:
-        raise StartFailed(f"terminal: it did not come: {error}", 1) from error
+        raise StartFailed(f"cannot receive the container's terminal: {error}", 1) from error
     finally:
         console.close()
     for level, kind, payload in ancillary:
         if level == _socket.SOL_SOCKET and kind == _socket.SCM_RIGHTS:
             return int(struct.unpack("i", payload[:4])[0])
-    raise StartFailed("terminal: it did not come", 1)
+    raise StartFailed("the container did not send its terminal", 1)
 
 
 def wait_forwarding(pid: int) -> int:
-    """Wait for a child, handing signals that we get on to it; returns its exit code, 128 + N for signal N."""
+    """Waits for a child while forwarding signals to it. Returns its exit code, or 128 + N for signal N."""
 
     def forward(number: int, _frame: object) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Commands for a container that runs: exec, pause, resume, update."""
+"""Commands that act on a running container: exec, pause, resume and update."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def _exec_process(arguments: Arguments, config: dict[str, Any]) -> dict[str, Any]:
-    """Return the OCI process to run: a file's, or the container's own with what the flags change."""
+    """Returns the OCI process to run: the `--process` file, or the container's process with the flags applied."""
     if arguments.process:
         from orch_runtime.oci.launch import read_config  # noqa: PLC0415 -- exec has it anyway
 
@@ -33,7 +33,7 @@ def _exec_process(arguments: Arguments, config: dict[str, Any]) -> dict[str, Any
     if arguments.user:
         uid, _, gid = arguments.user.partition(":")
         if not uid.isdigit() or (gid and not gid.isdigit()):
-            raise InvalidConfig("--user", f"{arguments.user!r} must be UID or UID:GID, in numbers")
+            raise InvalidConfig("--user", f"{arguments.user!r} must be a numeric UID or UID:GID")
         process["user"] = {**process.get("user", {}), "uid": int(uid), **({"gid": int(gid)} if gid else {})}
     if arguments.additional_gids:
         process["user"] = {**process.get("user", {}), "additionalGids": arguments.additional_gids}
@@ -121,7 +121,7 @@ def _update(arguments: Arguments, log: CommandLog) -> int:
         try:
             resources = read_json(sys.stdin.read(1 << 20))
         except ValueError as error:
-            raise InvalidConfig("--resources", f"is not JSON: {error}") from error
+            raise InvalidConfig("--resources", f"is not valid JSON: {error}") from error
     elif arguments.resources:
         from orch_runtime.oci.launch import read_config  # noqa: PLC0415 -- mostly it comes by standard input
 

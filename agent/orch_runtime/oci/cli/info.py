@@ -1,4 +1,4 @@
-"""Commands that tell: list, ps, events, features, spec."""
+"""Informational commands: list, ps, events, features and spec."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def _interval_s(text: str) -> float:
         number = text.removesuffix(unit)
         if number != text and number.replace(".", "", 1).isdigit() and float(number) > 0:
             return float(number) * factor
-    raise InvalidConfig("--interval", f"{text!r} must be a duration above zero such as 5s or 500ms")
+    raise InvalidConfig("--interval", f"{text!r} must be a positive duration such as 5s or 500ms")
 
 
 def _events(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
@@ -79,7 +79,7 @@ def _events(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as
         return 0
     killed, watched = cgroup.oom_kills(), cgroup.watch_oom()
     while True:
-        # Without a descriptor to watch (v2) the counter is read with the figures.
+        # On v2 there is no descriptor to watch, so the OOM counter is polled with the statistics.
         if select.select([watched] if watched >= 0 else [], [], [], interval_s)[0]:
             os.eventfd_read(watched)
         before, killed = killed, cgroup.oom_kills()
@@ -120,7 +120,7 @@ def _features(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- 
 
 
 def _change_for_other_users(config: dict[str, Any]) -> None:
-    """Make a config one that a user other than root can run: alone in a user namespace, without limits."""
+    """Adapts a config for a non-root user: a user namespace with a single ID, and no resource limits."""
     linux = config["linux"]
     linux["namespaces"].append({"type": "user"})
     linux["uidMappings"] = [{"containerID": 0, "hostID": os.geteuid(), "size": 1}]
@@ -128,14 +128,15 @@ def _change_for_other_users(config: dict[str, Any]) -> None:
     linux["sysctl"].pop("net.ipv4.ping_group_range", None)
     del linux["resources"]
     for mount in config["mounts"]:
-        # Of other groups than its own such a user cannot speak.
+        # No other group is mapped in the namespace.
         mount["options"] = [option for option in mount["options"] if not option.startswith("gid=")]
 
 
 def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
     from orch_runtime.config.defaults import DEFAULT_CAPABILITIES, default_config  # noqa: PLC0415 -- start-up time
 
-    # As in runc's template. The supervisor and the routers, which contain these two for tasks, are absent here.
+    # As in runc's template. For tasks, the supervisor and the routers make these two safe, but neither is involved
+    # here.
     capabilities = [name for name in DEFAULT_CAPABILITIES if name not in ("CAP_MKNOD", "CAP_NET_RAW")]
     config = default_config(args=["sh"], capabilities=capabilities)
     config["process"]["terminal"] = True

@@ -1,4 +1,4 @@
-"""The commands of a container's life: create, run, start, state, kill, delete."""
+"""Life cycle commands: create, run, start, state, kill and delete."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ if TYPE_CHECKING:
 
 
 def open_store(arguments: Arguments) -> StateDirectory:
-    """Return the store below `--root`, or where its user's would be."""
+    """Returns the state directory given by `--root`, or the user's default."""
     own = os.environ.get("XDG_RUNTIME_DIR", "") if os.geteuid() else ""
     return StateDirectory(os.path.abspath(arguments.root or (f"{own}/orch-runtime" if own else DEFAULT_ROOT)))
 
 
 def load(arguments: Arguments) -> tuple[StateDirectory, ContainerRecord]:
-    """Return the store, and the container that is named."""
+    """Returns the state directory and the record of the container named on the command line."""
     store = open_store(arguments)
     return store, store.load(arguments.id)
 
 
 def status_of(store: StateDirectory, record: ContainerRecord) -> str:
-    """Return the container's status, "paused" among them."""
+    """Returns the container's status, including `paused`."""
     status = store.status(record)
     return "paused" if status == "running" and ContainerCgroup(record.cgroup).frozen() else status
 
 
 def preserved(arguments: Arguments) -> tuple[int, ...]:
-    """Return the descriptors to hand on: those of `--preserve-fds` and of LISTEN_FDS, sd_listen_fds(3)."""
+    """Returns the descriptors to pass on, from `--preserve-fds` and LISTEN_FDS (sd_listen_fds(3))."""
     from orch_runtime.oci.launch import preserved_descriptors  # noqa: PLC0415 -- create, run and exec have it anyway
 
     inherited = os.environ.get("LISTEN_FDS", "")
@@ -161,7 +161,7 @@ def _delete(arguments: Arguments, log: CommandLog) -> int:
         store, record = load(arguments)
     except ContainerNotFound:
         if arguments.force:
-            # Half of a container, whose creator was killed before it wrote the state file.
+            # Clean up after a `create` that was killed before it wrote the state file.
             open_store(arguments).remove(arguments.id)
             return 0
         raise

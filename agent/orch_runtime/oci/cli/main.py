@@ -1,7 +1,7 @@
-"""The OCI command line: runc's commands and flags, without a daemon.
+"""The OCI command line, with runc's commands and flags.
 
-Exit codes: 0 done, 1 failed, 2 wrong usage; `run` in the foreground and `exec` end with the program's code, and with
-126 or 127 when it cannot be executed. `exec` that fails for another reason ends with 255, as runc's.
+The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` and a foreground `run` return the program's
+exit code, or 126 or 127 if it cannot be executed. As in runc, any other `exec` failure returns 255.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _VERSION = f"orch-runtime version 0.1.0\nspec: {SPEC_VERSION}\n"
 
 
 class CommandLog:
-    """Errors and warnings: to standard error, and to `--log` in the form that engines read."""
+    """A log that writes to standard error and to the `--log` file, in the format that engines parse."""
 
     def __init__(self, path: str, form: str) -> None:
         self._path = path
@@ -52,7 +52,7 @@ class CommandLog:
 
 
 def _verb(command: str) -> Callable[[Arguments, CommandLog], int]:
-    """Return what carries out a command, loading no more than that: an engine waits for each of them."""
+    """Returns a command's handler, importing only the module that defines it."""
     if command in ("exec", "pause", "resume", "update"):
         from orch_runtime.oci.cli.control import VERBS  # noqa: PLC0415
     elif command in ("list", "ps", "events", "features", "spec"):
@@ -67,14 +67,14 @@ def main(words: Sequence[str]) -> int:
     try:
         arguments = parse(words)
     except WrongUsage as error:
-        sys.stderr.write(f"orch-runtime: {error} (orch-runtime --help tells more)\n")
+        sys.stderr.write(f"orch-runtime: {error} (see orch-runtime --help)\n")
         return 2
     if arguments.help or (not arguments.command and arguments.version):
         sys.stdout.write(usage(arguments.command) if arguments.help else _VERSION)
         return 0
     folder = os.path.dirname(arguments.log) or "."
     if arguments.log and not os.access(arguments.log if os.path.exists(arguments.log) else folder, os.W_OK):
-        sys.stderr.write(f"orch-runtime: --log {arguments.log}: cannot be written; is its folder there?\n")
+        sys.stderr.write(f"orch-runtime: --log {arguments.log}: not writable; check that its directory exists\n")
         return 1
     return _run(arguments, CommandLog(arguments.log, arguments.log_format))
 

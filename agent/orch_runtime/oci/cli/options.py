@@ -1,4 +1,4 @@
-"""The OCI command line's flags: one table, read without `argparse`, whose import takes longer than a container."""
+"""A table-driven parser for the OCI command line. Importing `argparse` takes longer than starting a container."""
 
 from __future__ import annotations
 
@@ -11,47 +11,47 @@ if TYPE_CHECKING:
     Flag = tuple[str, str, str, Any, str]
 
 DEFAULT_ROOT = "/run/orch-runtime"
-# Kinds of flags: yes or no, a text, a number, several texts, several numbers.
+# Flag types: boolean, string, integer, repeated string and repeated integer.
 YES, TEXT, NUMBER, TEXTS, NUMBERS = "yes", "text", "number", "texts", "numbers"
 
 GLOBAL: tuple[Flag, ...] = (
-    ("root", "", TEXT, "", f"state folder (default {DEFAULT_ROOT}; for others than root below XDG_RUNTIME_DIR)"),
+    ("root", "", TEXT, "", f"state directory (default {DEFAULT_ROOT}, or under XDG_RUNTIME_DIR if not root)"),
     ("log", "", TEXT, "", "file for errors and warnings"),
     ("log-format", "", TEXT, "text", "text or json"),
-    ("debug", "", YES, False, "accepted; there is nothing more to say"),
-    ("systemd-cgroup", "", YES, False, "accepted; groups are made without systemd, beside its slices"),
-    ("cgroup-manager", "", TEXT, "cgroupfs", "cgroupfs, or disabled to make no group"),
-    ("rootless", "", TEXT, "auto", "accepted for runc's sake"),
-    ("criu", "", TEXT, "", "accepted; there are no checkpoints"),
+    ("debug", "", YES, False, "ignored; there is no debug output"),
+    ("systemd-cgroup", "", YES, False, "ignored; cgroups are created directly, outside systemd's slices"),
+    ("cgroup-manager", "", TEXT, "cgroupfs", "cgroupfs, or disabled to run without a cgroup"),
+    ("rootless", "", TEXT, "auto", "ignored; accepted for compatibility with runc"),
+    ("criu", "", TEXT, "", "ignored; checkpoints are not supported"),
     ("version", "v", YES, False, "show the version"),
-    ("help", "h", YES, False, "show this text"),
+    ("help", "h", YES, False, "show this help"),
 )
 _CREATE: tuple[Flag, ...] = (
-    ("bundle", "b", TEXT, ".", "folder with config.json (default: here)"),
-    ("config", "f", TEXT, "", "another config.json than the bundle's"),
-    ("pid-file", "", TEXT, "", "file that the container's pid is written to"),
-    ("console-socket", "", TEXT, "", "socket that the terminal is sent over"),
-    ("preserve-fds", "", NUMBER, 0, "hand on this many descriptors from 3 up"),
-    ("no-pivot", "", YES, False, "move the root instead of pivot_root (on a ramdisk)"),
-    ("no-new-keyring", "", YES, False, "accepted; keyrings are never made anew"),
+    ("bundle", "b", TEXT, ".", "directory that contains config.json (default: .)"),
+    ("config", "f", TEXT, "", "config file to use instead of the bundle's"),
+    ("pid-file", "", TEXT, "", "write the container's PID to this file"),
+    ("console-socket", "", TEXT, "", "Unix socket that receives the terminal"),
+    ("preserve-fds", "", NUMBER, 0, "number of extra descriptors to pass, starting at 3"),
+    ("no-pivot", "", YES, False, "do not use pivot_root (for a rootfs on a ramdisk)"),
+    ("no-new-keyring", "", YES, False, "ignored; a new keyring is never created"),
 )
 _EXEC: tuple[Flag, ...] = (
     ("process", "p", TEXT, "", "JSON file with an OCI process"),
-    ("pid-file", "", TEXT, "", "file that the program's pid is written to"),
-    ("console-socket", "", TEXT, "", "socket that the terminal is sent over"),
-    ("preserve-fds", "", NUMBER, 0, "hand on this many descriptors from 3 up"),
-    ("detach", "d", YES, False, "do not wait for its end"),
-    ("tty", "t", YES, False, "give it a terminal"),
+    ("pid-file", "", TEXT, "", "write the command's PID to this file"),
+    ("console-socket", "", TEXT, "", "Unix socket that receives the terminal"),
+    ("preserve-fds", "", NUMBER, 0, "number of extra descriptors to pass, starting at 3"),
+    ("detach", "d", YES, False, "do not wait for the command to exit"),
+    ("tty", "t", YES, False, "allocate a terminal"),
     ("user", "u", TEXT, "", "UID or UID:GID"),
-    ("additional-gids", "g", NUMBERS, (), "further groups"),
+    ("additional-gids", "g", NUMBERS, (), "supplementary group IDs"),
     ("cwd", "", TEXT, "", "working directory"),
     ("env", "e", TEXTS, (), "NAME=value"),
     ("cap", "c", TEXTS, (), "capability to add"),
     ("apparmor", "", TEXT, "", "AppArmor profile"),
     ("process-label", "", TEXT, "", "SELinux label"),
-    ("no-new-privs", "", YES, False, "gain no privilege by executing a program"),
-    ("cgroup", "", TEXT, "", "group below the container's to run in"),
-    ("ignore-paused", "", YES, False, "also in a paused container, once it is resumed"),
+    ("no-new-privs", "", YES, False, "set no_new_privs"),
+    ("cgroup", "", TEXT, "", "run in this child of the container's cgroup"),
+    ("ignore-paused", "", YES, False, "allow a paused container; the command runs once it is resumed"),
 )
 _UPDATE: tuple[Flag, ...] = (
     ("resources", "r", TEXT, "", "JSON file with OCI resources, - for standard input"),
@@ -59,7 +59,7 @@ _UPDATE: tuple[Flag, ...] = (
     ("memory-swap", "", NUMBER, None, "bytes of memory and swap together"),
     ("memory-reservation", "", NUMBER, None, "bytes"),
     ("cpu-share", "", NUMBER, None, "weight, 2 to 262144"),
-    ("cpu-quota", "", NUMBER, None, "microseconds in a period"),
+    ("cpu-quota", "", NUMBER, None, "microseconds per period"),
     ("cpu-period", "", NUMBER, None, "microseconds"),
     ("cpu-burst", "", NUMBER, None, "microseconds beyond the quota"),
     ("cpu-rt-period", "", NUMBER, None, "microseconds"),
@@ -71,56 +71,56 @@ _UPDATE: tuple[Flag, ...] = (
     ("blkio-weight", "", NUMBER, None, "10 to 1000"),
 )
 _FORMAT: Flag = ("format", "f", TEXT, "table", "table or json")
-# Command to (help, names of what follows the flags, flags); "..." takes all the rest as it is.
+# Maps a command to (help, positional arguments, flags). "..." collects all remaining arguments unparsed.
 COMMANDS: dict[str, tuple[str, tuple[str, ...], tuple[Flag, ...]]] = {
-    "create": ("set a container up to the point before its program is executed", ("id",), _CREATE),
+    "create": ("create a container without starting its program", ("id",), _CREATE),
     "run": (
-        "create and start a container, and wait for its end unless detached",
+        "create and start a container, and wait for it to exit unless detached",
         ("id",),
         (
             *_CREATE,
             ("detach", "d", YES, False, "do not wait"),
-            ("keep", "", YES, False, "do not delete it at its end"),
-            ("no-subreaper", "", YES, False, "accepted; processes that lose their parent are never taken over"),
+            ("keep", "", YES, False, "do not delete the container when it exits"),
+            ("no-subreaper", "", YES, False, "ignored; the runtime never acts as a subreaper"),
         ),
     ),
-    "start": ("execute the program of a created container", ("id",), ()),
-    "state": ("show a container as the OCI specification has it", ("id",), ()),
-    "kill": ("send a signal", ("id", "[signal]"), (("all", "a", YES, False, "to every process of the container"),)),
+    "start": ("start a created container", ("id",), ()),
+    "state": ("print the OCI state of a container", ("id",), ()),
+    "kill": ("send a signal", ("id", "[signal]"), (("all", "a", YES, False, "signal all processes in the container"),)),
     "delete": (
-        "remove what is left of a container",
+        "delete a container",
         ("id",),
-        (("force", "f", YES, False, "kill it first if it runs; no error if there is none"),),
+        (("force", "f", YES, False, "kill it if it is running; succeed if it does not exist"),),
     ),
     "exec": ("run a command in a container", ("id", "..."), _EXEC),
-    "list": ("list containers", (), (_FORMAT, ("quiet", "q", YES, False, "ids only"))),
+    "list": ("list containers", (), (_FORMAT, ("quiet", "q", YES, False, "print only IDs"))),
     "ps": ("list the processes of a container", ("id", "..."), (_FORMAT,)),
-    "pause": ("freeze a container", ("id",), ()),
-    "resume": ("thaw a container", ("id",), ()),
-    "update": ("set limits of a container", ("id",), _UPDATE),
+    "pause": ("pause a container", ("id",), ()),
+    "resume": ("resume a paused container", ("id",), ()),
+    "update": ("update a container's resource limits", ("id",), _UPDATE),
     "events": (
-        "show usage, and want of memory, as JSON",
+        "print resource usage and OOM events as JSON",
         ("id",),
-        (("stats", "", YES, False, "usage once"), ("interval", "", TEXT, "5s", "time between figures")),
+        (("stats", "", YES, False, "print usage once and exit"), ("interval", "", TEXT, "5s", "time between samples")),
     ),
-    "features": ("show what this runtime can do, as JSON", (), ()),
+    "features": ("print the supported features as JSON", (), ()),
     "spec": (
-        "write a config.json to start from",
+        "write a default config.json",
         (),
-        (("bundle", "b", TEXT, ".", "folder"), ("rootless", "", YES, False, "for a user other than root")),
+        (("bundle", "b", TEXT, ".", "folder"), ("rootless", "", YES, False, "generate a config for a non-root user")),
     ),
 }
 
-# What other runtimes have: engines ask for `checkpoint --help` to find out.
+# Engines run `checkpoint --help` to detect whether a runtime supports these commands.
 _LEFT_OUT = dict.fromkeys(("checkpoint", "restore"), "is not supported by this runtime: it makes no checkpoints")
 
 
 class WrongUsage(Exception):  # noqa: N818 -- as in errors.py
-    """The command line cannot be understood."""
+    """An invalid command line."""
 
 
 class Arguments:
-    """What was given: an attribute for each flag and name of the command, `-` written as `_`."""
+    """Parsed arguments, with one attribute per flag and positional argument. Dashes become underscores."""
 
     if TYPE_CHECKING:
 
@@ -140,12 +140,12 @@ def _number(name: str, text: str) -> int:
 
 
 def _take(arguments: Arguments, flag: Flag, value: str | None, rest: list[str]) -> None:
-    """Set one flag; its value is what followed the `=`, or the next word."""
+    """Sets a flag from the value after `=`, or from the next argument."""
     name, _, kind, _, _ = flag
     key = name.replace("-", "_")
     if kind == YES:
         if value not in (None, "true", "false"):
-            raise WrongUsage(f"--{name} is true or false, not {value!r}")
+            raise WrongUsage(f"--{name} must be true or false, not {value!r}")
         vars(arguments)[key] = value != "false"
         return
     if value is None:
@@ -160,19 +160,19 @@ def _take(arguments: Arguments, flag: Flag, value: str | None, rest: list[str]) 
 
 
 def _take_word(arguments: Arguments, flags: Sequence[Flag], word: str, rest: list[str]) -> None:
-    """Read one word that begins with a dash: `--name`, `--name=value`, `-x`, `-xvalue`, `-xy`."""
+    """Parses one option: `--name`, `--name=value`, `-x`, `-xvalue` or `-xy`."""
     if word.startswith("--"):
         name, equals, value = word[2:].partition("=")
         for flag in flags:
             if flag[0] == name:
                 _take(arguments, flag, value if equals else None, rest)
                 return
-        raise WrongUsage(f"--{name} is not known")
+        raise WrongUsage(f"unknown flag --{name}")
     letters = word[1:]
     while letters:
         found = next((flag for flag in flags if flag[1] == letters[0]), None)
         if found is None:
-            raise WrongUsage(f"-{letters[0]} is not known")
+            raise WrongUsage(f"unknown flag -{letters[0]}")
         letters = letters[1:]
         if found[2] == YES:
             _take(arguments, found, None, rest)
@@ -182,10 +182,10 @@ def _take_word(arguments: Arguments, flags: Sequence[Flag], word: str, rest: lis
 
 
 def parse(words: Sequence[str]) -> Arguments:
-    """Read a command line.
+    """Parses a command line.
 
     Raises:
-        WrongUsage: saying what is wrong with it.
+        WrongUsage: The command line is invalid.
     """
     rest = list(words)
     overall = Arguments("", GLOBAL)
@@ -194,16 +194,16 @@ def parse(words: Sequence[str]) -> Arguments:
     if overall.version or overall.help:
         return overall
     if overall.log_format not in ("text", "json"):
-        raise WrongUsage(f"--log-format is text or json, not {overall.log_format!r}")
+        raise WrongUsage(f"--log-format must be text or json, not {overall.log_format!r}")
     if not rest:
-        raise WrongUsage(f"a command is missing: {', '.join(COMMANDS)}")
+        raise WrongUsage(f"missing command; use one of {', '.join(COMMANDS)}")
     command = rest.pop(0)
     if command in _LEFT_OUT:
-        raise WrongUsage(f"{command} is not supported by this runtime: it makes no checkpoints")
+        raise WrongUsage(f"{command} is not supported by this runtime")
     if command not in COMMANDS:
-        raise WrongUsage(f"{command!r} is no command; there are {', '.join(COMMANDS)}")
+        raise WrongUsage(f"unknown command {command!r}; use one of {', '.join(COMMANDS)}")
     _, names, flags = COMMANDS[command]
-    flags = (*flags, ("help", "h", YES, False, "show this text"))
+    flags = (*flags, ("help", "h", YES, False, "show this help"))
     arguments = Arguments(command, flags)
     vars(arguments).update({key: found for key, found in vars(overall).items() if key not in vars(arguments)})
     _take_rest(arguments, names, flags, rest)
@@ -211,7 +211,7 @@ def parse(words: Sequence[str]) -> Arguments:
 
 
 def _take_rest(arguments: Arguments, names: Sequence[str], flags: Sequence[Flag], rest: list[str]) -> None:
-    """Read what follows the command: flags and names in any order, up to where "..." takes all that is left."""
+    """Parses a command's flags and positional arguments in any order, until `...` collects the rest."""
     given: list[str] = []
     only_names = False
     most = names.index("...") if "..." in names else -1
@@ -229,18 +229,18 @@ def _take_rest(arguments: Arguments, names: Sequence[str], flags: Sequence[Flag]
         vars(arguments)["args"] = rest[1:] if rest[:1] == ["--"] else rest
     wanted = [name for name in names if name != "..."]
     if len(given) > len(wanted):
-        raise WrongUsage(f"{given[len(wanted)]!r} is too much")
+        raise WrongUsage(f"unexpected argument {given[len(wanted)]!r}")
     needed = [name for name in wanted if not name.startswith("[")]
     if len(given) < len(needed):
         raise WrongUsage(f"{needed[len(given)]} is missing")
     for position, name in enumerate(wanted):
         vars(arguments)[name.strip("[]")] = given[position] if position < len(given) else ""
     if vars(arguments).get("format", "table") not in ("table", "json"):
-        raise WrongUsage(f"--format is table or json, not {arguments.format!r}")
+        raise WrongUsage(f"--format must be table or json, not {arguments.format!r}")
 
 
 def usage(command: str) -> str:
-    """Return the help text, of one command or ("") of the whole."""
+    """Returns the help text for a command, or the general help if `command` is empty."""
     if command:
         text, names, flags = COMMANDS[command]
         lines = [f"usage: orch-runtime {' '.join((command, '[flags]', *names))}", "", text, ""]

@@ -1,4 +1,4 @@
-"""A person's terminal and a container's, joined until the container's closes."""
+"""Relays data between the user's terminal and a container's."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _write_all(fd: int, data: bytes) -> None:
 
 
 def relay_terminal(master: int) -> None:
-    """Copy between our standard streams and a terminal until that closes."""
+    """Copies data between the standard streams and a terminal until the terminal closes."""
     before = None
     if os.isatty(0):
         before = termios.tcgetattr(0)

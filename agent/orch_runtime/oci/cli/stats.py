@@ -1,4 +1,4 @@
-"""What `events` tells of a container, in runc's form: usage of every controller that the host has."""
+"""Container statistics for the `events` command, in runc's format."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from orch_runtime.oci.cgroup import ContainerCgroup
 
-# Name in the output to the file of cgroup v1.
+# Maps output keys to cgroup v1 files.
 _BLOCK_FILES = {
     "ioServiceBytesRecursive": "blkio.throttle.io_service_bytes_recursive",
     "ioServicedRecursive": "blkio.throttle.io_serviced_recursive",
@@ -33,7 +33,7 @@ def _numbers(path: str) -> list[int]:
 
 
 def _processors(text: str) -> list[int]:
-    """Return the numbers of a set such as 0-3,7."""
+    """Expands a list such as 0-3,7."""
     found: list[int] = []
     for part in text.strip().split(",") if text.strip() else ():
         first, _, last = part.partition("-")
@@ -125,7 +125,7 @@ def _hugetlb(folder: str, version: int) -> dict[str, Any]:
 
 
 def _network(pid: int) -> list[dict[str, Any]]:
-    """Read the interfaces of the container's network, as its first process sees them."""
+    """Returns the counters of the interfaces in the container's network namespace."""
     interfaces = []
     for line in read_file(f"/proc/{pid}/net/dev").splitlines()[2:]:
         name, _, figures = line.partition(":")

@@ -1,4 +1,4 @@
-"""`mounts` of config.json for the OCI command line: each option to what the kernel's mount interface takes."""
+"""Translates the `mounts` of an OCI bundle into arguments for the kernel's mount API."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from orch_runtime.config.reader import ConfigReader
 
 ATTRIBUTE_ATIME_MASK = 0x70
-# Option to (mount attribute, set or clear); include/uapi/linux/mount.h.
+# Maps an option to (mount attribute, whether it sets or clears it). See include/uapi/linux/mount.h.
 _ATTRIBUTES: dict[str, tuple[int, bool]] = {
     "ro": (1, True),
     "rw": (1, False),
@@ -40,11 +40,10 @@ _NO_MEANING = {"defaults", "newinstance", "async", "silent", "loud", "nolazytime
 
 @value
 class OciMount:
-    """One mount. `kind` "bind" has a source on the host; other kinds are file system types with their options.
+    """A mount. Kind `bind` has a source on the host, and any other kind is a file system type.
 
-    Attributes are set and cleared on the mount, `recursive_set` and `recursive_clear` on those below it too. With
-    `idmap` ("idmap", or "ridmap" for those below it too) files change owners by the maps, where there are none by
-    the container's.
+    `recursive_set` and `recursive_clear` also apply to submounts. `idmap` is "idmap", or "ridmap" to include submounts.
+    It shifts file ownership by the mount's own ID maps, which default to the container's.
     """
 
     kind: str
@@ -79,7 +78,7 @@ def _merge(option: str, attributes: list[int]) -> None:
 
 
 def _inline_maps(reader: ConfigReader, text: str) -> tuple[tuple[IdMap, ...], tuple[IdMap, ...]]:
-    """Read `uids=0-1000-10#10-11-5;gids=...`, which podman and crun write behind `idmap=`."""
+    """Parses the value of `idmap=` in the format of Podman and crun: `uids=0-1000-10#10-11-5;gids=...`."""
     found: dict[str, tuple[IdMap, ...]] = {}
     for part in text.split(";"):
         key, _, ranges = part.partition("=")
@@ -91,10 +90,10 @@ def _inline_maps(reader: ConfigReader, text: str) -> tuple[tuple[IdMap, ...], tu
 
 
 def read_mount(reader: ConfigReader, bundle: str) -> OciMount:  # noqa: PLR0912 -- one branch for each kind of option
-    """Read one entry of `mounts`; a relative bind source is relative to the bundle.
+    """Reads one entry of `mounts`. A relative bind source is resolved against the bundle.
 
     Raises:
-        InvalidConfig: naming the JSON path.
+        InvalidConfig: A field is invalid.
     """
     target = posixpath.normpath("/" + reader.text("destination"))
     target = "/" + target.lstrip("/")
@@ -141,12 +140,12 @@ def read_mount(reader: ConfigReader, bundle: str) -> OciMount:  # noqa: PLR0912 
         if not source:
             raise reader.fail("source", "is required for a bind mount")
         source = posixpath.join(bundle, source)
-        # Options of file systems mean nothing to a bind mount; runtimes have always let them pass.
+        # File system options do not apply to bind mounts, and other runtimes ignore them too.
         options = []
     elif idmap:
-        raise reader.fail("options", f"{idmap} is for bind mounts")
+        raise reader.fail("options", f"{idmap} applies only to bind mounts")
     elif not kind:
-        raise reader.fail("type", "is required for what is not a bind mount")
+        raise reader.fail("type", "is required unless this is a bind mount")
     return OciMount(
         kind, source or kind, target, own[0], own[1], below[0], below[1], recursive, propagation,
         propagation_recursive, tuple(options), copy_up, idmap, uid_maps, gid_maps,
@@ -154,7 +153,7 @@ def read_mount(reader: ConfigReader, bundle: str) -> OciMount:  # noqa: PLR0912 
 
 
 def known_options() -> list[str]:
-    """Return the options that mean something whatever the file system."""
+    """Returns the options that apply to every file system type."""
     recursive = [f"r{name}" for name in (*_ATTRIBUTES, *_PROPAGATION)]
     return sorted(
         {"bind", "rbind", "tmpcopyup", "idmap", "ridmap", *_ATTRIBUTES, *_PROPAGATION, *recursive, *_NO_MEANING}

@@ -1,4 +1,4 @@
-"""`process` of config.json for the OCI command line, of a container or of `exec --process`."""
+"""Parses an OCI `process` object, from config.json or `exec --process`."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ _SCHEDULING = ("scheduler", "ioPriority", "execCPUAffinity")
 
 @value
 class ProcessSpec:
-    """What the supervisor's plan has, and what only the OCI command line does.
+    """A process plan, plus the settings that only the OCI command supports.
 
-    `first_processors` hold until the program is about to be executed, `processors` from then on (empty: as they are).
+    `first_processors` is the CPU affinity before joining the cgroup and `processors` the affinity afterwards. An empty
+    set leaves the affinity unchanged.
     """
 
     plan: ProcessPlan
@@ -55,15 +56,15 @@ def _scheduling(process: ConfigReader) -> dict[str, Any]:
 
 
 def no_effect(unknown: Sequence[str]) -> list[str]:
-    """Return the warnings about what a config has that this runtime does not know."""
+    """Returns a warning for each unknown config key."""
     return [f"{key} is not known to this runtime and has no effect" for key in unknown]
 
 
 def read_process_spec(document: object, path: str = "process", unknown: list[str] | None = None) -> ProcessSpec:
-    """Read a `process` object.
+    """Reads a `process` object.
 
     Raises:
-        InvalidConfig: naming the JSON path.
+        InvalidConfig: A field is invalid.
     """
     process = ConfigReader(document, path, [] if unknown is None else unknown)
     args = process.texts("args", 65536)
@@ -73,7 +74,7 @@ def read_process_spec(document: object, path: str = "process", unknown: list[str
     if not cwd.startswith("/"):
         raise process.fail("cwd", f"must be an absolute path, not {cwd!r}")
     size = process.reader("consoleSize")
-    capabilities: Any = read_capabilities(process.reader("capabilities"))  # none given means none held
+    capabilities: Any = read_capabilities(process.reader("capabilities"))  # defaults to no capabilities
     plan: ProcessPlan = {
         "args": args,
         "env": [entry for entry in process.texts("env", 65536) if entry],
@@ -82,7 +83,7 @@ def read_process_spec(document: object, path: str = "process", unknown: list[str
         "capabilities": capabilities,
         "no_new_privileges": process.boolean("noNewPrivileges"),
         "rlimits": read_rlimits(process),
-        "seccomp": None,  # this runtime compiles and loads it itself
+        "seccomp": None,  # the OCI command compiles and loads the filter separately
     }
     spec = ProcessSpec(
         plan=plan,

@@ -1,4 +1,4 @@
-"""Which processors, which turns and which memory a program gets: scheduler, I/O priority, affinity, memory policy."""
+"""CPU scheduling, I/O priority, CPU affinity and NUMA memory policy."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _MAX_TIME_NS = (1 << 64) - 1
 
 @value
 class SchedulingAttributes:
-    """`process.scheduler`, as sched_setattr(2) takes it; times in nanoseconds."""
+    """`process.scheduler` in the format of sched_setattr(2). Times are in nanoseconds."""
 
     policy: int
     nice: int
@@ -56,17 +56,17 @@ class SchedulingAttributes:
 
 @value
 class MemoryPolicy:
-    """`linux.memoryPolicy`, as set_mempolicy(2) takes it; `nodes` as a mask."""
+    """`linux.memoryPolicy` in the format of set_mempolicy(2). `nodes` is a bit mask."""
 
     mode: int
     nodes: int
 
 
 def read_numbers(reader: ConfigReader, key: str) -> frozenset[int]:
-    """Read a list such as "0-3,7"; empty when absent.
+    """Reads a list such as "0-3,7". Returns an empty set if the key is absent.
 
     Raises:
-        InvalidConfig: it is no such list.
+        InvalidConfig: The list is malformed.
     """
     text = reader.text(key, "")
     found: set[int] = set()
@@ -74,7 +74,9 @@ def read_numbers(reader: ConfigReader, key: str) -> frozenset[int]:
         low, dash, high = part.strip().partition("-")
         last = high if dash else low
         if not (low.isdigit() and last.isdigit() and int(low) <= int(last) < _MOST_NUMBERS):
-            raise reader.fail(key, f"{part!r} of {text!r} is no number or range such as 0-3 (below {_MOST_NUMBERS})")
+            raise reader.fail(
+                key, f"{part!r} in {text!r} is not a number or a range such as 0-3 (below {_MOST_NUMBERS})"
+            )
         found.update(range(int(low), int(last) + 1))
     return frozenset(found)
 
@@ -105,13 +107,11 @@ def read_scheduler(process: ConfigReader) -> SchedulingAttributes | None:
     priority = reader.integer("priority", 0, 99, 0)
     times = [reader.integer(key, 0, _MAX_TIME_NS, 0) for key in ("runtime", "deadline", "period")]
     if priority and name not in _REAL_TIME:
-        raise reader.fail("priority", f"has no meaning for {name}: only SCHED_FIFO and SCHED_RR have priorities")
+        raise reader.fail("priority", f"does not apply to {name}: only SCHED_FIFO and SCHED_RR have priorities")
     if any(times) and name != "SCHED_DEADLINE":
-        raise reader.fail("runtime", f"and deadline and period have no meaning for {name}")
+        raise reader.fail("runtime", f"runtime, deadline and period do not apply to {name}")
     if name == "SCHED_DEADLINE" and not 0 < times[0] <= times[1] <= (times[2] or times[1]):
-        raise reader.fail(
-            "runtime", "must be above zero and at most deadline, and that at most period (SCHED_DEADLINE)"
-        )
+        raise reader.fail("runtime", "SCHED_DEADLINE requires 0 < runtime <= deadline <= period")
     scheduler = SchedulingAttributes(
         policy, reader.integer("nice", -20, 19, 0), priority, _flags(reader, _SCHEDULER_FLAGS), *times
     )
@@ -120,7 +120,7 @@ def read_scheduler(process: ConfigReader) -> SchedulingAttributes | None:
 
 
 def read_io_priority(process: ConfigReader) -> int | None:
-    """Read `process.ioPriority` as ioprio_set(2) takes it."""
+    """Reads `process.ioPriority` in the format of ioprio_set(2)."""
     if not process.has("ioPriority"):
         return None
     reader = process.reader("ioPriority")
@@ -147,13 +147,13 @@ _set_mempolicy = calls.syscall(calls.c_int, calls.c_void_p, calls.c_ulong)
 
 
 def set_io_priority(priority: int) -> None:
-    """Set this process's priority of block I/O."""
+    """Sets the I/O priority of this process."""
     if _ioprio_set(_SYS_IOPRIO_SET, _IOPRIO_WHO_PROCESS, 0, priority) < 0:
         calls.raise_errno("ioprio_set", f"process.ioPriority = {priority}")
 
 
 def set_scheduler(scheduler: SchedulingAttributes) -> None:
-    """Set how this process gets its turns."""
+    """Sets the scheduling policy of this process."""
     size = 48  # struct sched_attr, first version
     attributes = struct.pack(
         "=IIQiIQQQ", size, scheduler.policy, scheduler.flags, scheduler.nice, scheduler.priority,
@@ -161,12 +161,12 @@ def set_scheduler(scheduler: SchedulingAttributes) -> None:
     )  # fmt: skip
     buffer = calls.create_string_buffer(attributes, size)
     if _sched_setattr(_SYS_SCHED_SETATTR, 0, calls.addressof(buffer), 0) < 0:
-        hint = "(a control group without real-time of its own has no such processes)" if scheduler.priority else ""
+        hint = "(real-time policies need a cgroup with a real-time budget)" if scheduler.priority else ""
         calls.raise_errno("sched_setattr", f"process.scheduler {hint}".rstrip())
 
 
 def set_memory_policy(policy: MemoryPolicy) -> None:
-    """Set which memory nodes this process gets its pages from; programs it executes inherit that."""
+    """Sets the NUMA memory policy of this process, which is preserved across execve."""
     mask = calls.create_string_buffer(policy.nodes.to_bytes(_MOST_NUMBERS // 8, "little"), _MOST_NUMBERS // 8)
     longest = policy.nodes.bit_length() + 1 if policy.nodes else 0
     address = calls.addressof(mask) if policy.nodes else 0

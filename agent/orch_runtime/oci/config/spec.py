@@ -1,7 +1,7 @@
-"""config.json for a container of the OCI command line: everything of it that Linux has, as frozen values.
+"""Parses the config.json of an OCI bundle into immutable values.
 
-Unlike the supervisor's plans these follow the caller: namespaces may be left out or joined, any file system may be
-mounted. Unknown keys are noted, not refused (OCI config.md, "Extensibility").
+This is more permissive than a supervisor plan: namespaces can be omitted or joined, and any file system can be mounted.
+Unknown keys produce warnings (OCI config.md, "Extensibility").
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _PERSONALITIES = {"LINUX": 0, "LINUX32": 8}
 
 @value
 class Hook:
-    """A program run at a point of the life cycle; no `env` means the runtime's own, `timeout_s` 0 its bound."""
+    """A life cycle hook. Without `env` it inherits the runtime's environment. A `timeout_s` of 0 means the default."""
 
     path: str
     args: tuple[str, ...]
@@ -61,7 +61,7 @@ class Hook:
 
 @value
 class ContainerSpec:
-    """A whole config.json."""
+    """A parsed config.json."""
 
     oci_version: str
     rootfs: str
@@ -161,10 +161,10 @@ def _network_devices(linux: ConfigReader, kinds: frozenset[str]) -> tuple[tuple[
         for given in (name, inside):
             # include/uapi/linux/if.h, IFNAMSIZ; net/core/dev.c, dev_valid_name
             if not 0 < len(given.encode()) < 16 or given in (".", "..") or set(given) & set("/: \t\n"):
-                raise devices.fail(name, f"{given!r} cannot be the name of a network device")
+                raise devices.fail(name, f"{given!r} is not a valid network device name")
         found.append((name, inside))
     if found and "network" not in kinds:
-        raise linux.fail("netDevices", "needs a network namespace of the container's own")
+        raise linux.fail("netDevices", "needs a network namespace")
     if len({inside for _, inside in found}) < len(found):
         raise linux.fail("netDevices", "would give two devices the same name")
     return tuple(found)
@@ -178,7 +178,7 @@ def _sysctls(
     for path, text in entries:
         needs = "" if path.startswith("net/") else "uts" if path.endswith("name") else "ipc"
         if path == "kernel/hostname" or (path == "kernel/domainname" and domainname not in ("", text)):
-            raise linux.fail(f"sysctl.{path.replace('/', '.')}", "is set by the config's own key of that name")
+            raise linux.fail(f"sysctl.{path.replace('/', '.')}", "conflicts with the top-level key of the same name")
         if needs and needs not in kinds:
             raise linux.fail(
                 f"sysctl.{path.replace('/', '.')}",
@@ -196,10 +196,10 @@ def _absolute_paths(linux: ConfigReader, key: str) -> tuple[str, ...]:
 
 
 def read_spec(config: object, bundle: str) -> ContainerSpec:
-    """Read config.json; relative paths in it are relative to `bundle`.
+    """Reads config.json, resolving relative paths against `bundle`.
 
     Raises:
-        InvalidConfig: naming the JSON path of what is wrong or not supported.
+        InvalidConfig: A field is invalid or unsupported.
     """
     unknown: list[str] = []
     top = ConfigReader(config, "", unknown)
@@ -226,9 +226,9 @@ def read_spec(config: object, bundle: str) -> ContainerSpec:
     kinds = new | {kind for kind, _ in joined}
     for name, text in (("hostname", hostname), ("domainname", domainname)):
         if text and "uts" not in kinds:
-            raise top.fail(name, "would change the host's: the container has no uts namespace of its own")
+            raise top.fail(name, "would change the host: the container has no uts namespace of its own")
         if len(text.encode(errors="replace")) > 64:
-            raise top.fail(name, "is longer than the kernel's 64 bytes")
+            raise top.fail(name, "exceeds the kernel's limit of 64 bytes")
     rootfs = posixpath.normpath(posixpath.join(bundle, root.text("path")))
     spec = ContainerSpec(
         oci_version=version,
