@@ -85,7 +85,7 @@ def syscall(*argument_types: type[object]) -> _NamedFuncPointer:
 
 
 def _find(name: str) -> _NamedFuncPointer:
-    return _Function(_ctypes.dlsym(_program, name))  # type: ignore[name-defined, no-any-return]  # see the top
+    return _Function(_ctypes.dlsym(_program, name))  # type: ignore[name-defined, no-any-return]  # defined only at run time
 
 
 __all__ = [

@@ -6,7 +6,7 @@ kernel has them. The replacements here have the same results and raise the same 
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
 
 from orch_kernel.calls import (
@@ -30,7 +30,7 @@ def pidfd_open(pid: int) -> int:
     """Returns a close-on-exec descriptor that refers to a process.
 
     Raises:
-        ProcessLookupError: the process does not exist.
+        ProcessLookupError: The process does not exist.
     """
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
@@ -41,7 +41,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
     """Sends a signal to the process that a descriptor refers to.
 
     Raises:
-        ProcessLookupError: the process has been reaped.
+        ProcessLookupError: The process has been reaped.
     """
     if hasattr(_signal, "pidfd_send_signal"):
         _signal.pidfd_send_signal(pidfd, number)

@@ -45,19 +45,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     root, command = _root_and_command(words)
     if command in _KEEPER_COMMANDS or (root and os.path.exists(f"{root}/{_KEEPER_SOCKET}")):
-        from orch_runtime.keeper_command import main as keeper_main  # noqa: PLC0415 -- see the top
+        from orch_runtime.keeper_command import main as keeper_main  # noqa: PLC0415 -- start-up time
 
         return keeper_main(words)
     if command in _ENTERING:
-        from orch_kernel import KernelError  # noqa: PLC0415 -- see the top
-        from orch_runtime.oci.sealed import run_from_readonly_mount  # noqa: PLC0415 -- see the top
+        from orch_kernel import KernelError  # noqa: PLC0415 -- start-up time
+        from orch_runtime.oci.sealed import run_from_readonly_mount  # noqa: PLC0415 -- start-up time
 
         try:
             run_from_readonly_mount(words)
         except KernelError as error:
             sys.stderr.write(f"orch-runtime: cannot protect the interpreter from containers: {error}\n")
             return 1
-    from orch_runtime.oci.cli.main import main as oci_main  # noqa: PLC0415 -- see the top
+    from orch_runtime.oci.cli.main import main as oci_main  # noqa: PLC0415 -- start-up time
 
     return oci_main(words)
 

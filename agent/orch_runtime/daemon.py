@@ -105,7 +105,7 @@ def _renew_supervisor(root: str, deadline: float) -> None:
 
 
 def _stop_incompatible_keeper(root: str, deadline: float) -> None:
-    """Stop a keeper that speaks another protocol version. Its containers keep running."""
+    """Stops a keeper that speaks another protocol version. Its containers keep running."""
     old = _version(root) if keeper_runs(root) else None
     if old is None or old.get("keeper_protocol", 1) == fdstore.PROTOCOL_VERSION:
         return

@@ -1,12 +1,16 @@
 """The runtime's exceptions.
 
-All derive from RuntimeFailure, and `kind` identifies them on the wire. Failed system calls raise
-`orch_kernel.KernelError`, which crosses the socket in the same way.
+Errors that reach clients derive from RuntimeFailure, and `kind` identifies them on the wire.
+Failed system calls raise `orch_kernel.KernelError`, which crosses the socket in the same way.
 """
 
 from __future__ import annotations
 
 from orch_kernel import KernelError
+
+# Exit codes of a failed start, as in a shell.
+CANNOT_EXECUTE = 126
+NOT_FOUND = 127
 
 
 class RuntimeFailure(Exception):
@@ -29,7 +33,7 @@ class InvalidConfig(RuntimeFailure):
         self.path = path
 
     def details(self) -> dict[str, object]:
-        """Return the JSON path."""
+        """Returns the JSON path."""
         return {"path": self.path}
 
 
@@ -89,12 +93,20 @@ class InternalRuntimeError(RuntimeFailure):
     kind = "internal"
 
 
+class SetupFailed(Exception):
+    """A child failed to set up its container or execute its program. `exit_code` follows shell conventions."""
+
+    def __init__(self, message: str, exit_code: int = CANNOT_EXECUTE) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
+
+
 def _integer(value: object, otherwise: int) -> int:
     return value if isinstance(value, int) else otherwise
 
 
 def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFailure | KernelError:
-    """Rebuild the error that the other side of the socket raised."""
+    """Rebuilds the error that the other side of the socket raised."""
     simple: dict[str, type[RuntimeFailure]] = {
         cls.kind: cls
         for cls in (ContainerNotFound, ContainerExists, WrongState, SupervisorRefused, ProtocolFailure, Unavailable)

@@ -6,34 +6,8 @@ import os
 
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
+from orch_runtime.config.parts import IdMap
 from orch_runtime.errors import SupervisorRefused
-from orch_runtime.values import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from orch_runtime.config.reader import ConfigReader
-
-_HIGHEST = (1 << 32) - 1
-_MOST_LINES = 340  # user_namespaces(7)
-
-
-@value
-class IdMap:
-    """One line of uid_map or gid_map."""
-
-    inside: int
-    outside: int
-    size: int
-
-
-def read_id_maps(reader: ConfigReader, key: str) -> tuple[IdMap, ...]:
-    """Read `uidMappings` or `gidMappings`."""
-    found = []
-    for entry in reader.readers(key, _MOST_LINES):
-        inside, outside = (entry.integer(name, 0, _HIGHEST) for name in ("containerID", "hostID"))
-        found.append(IdMap(inside, outside, entry.integer("size", 1, _HIGHEST)))
-        entry.finish()
-    return tuple(found)
 
 
 def outside_id(maps: tuple[IdMap, ...], inside: int) -> int:

@@ -348,12 +348,15 @@ class Complaints(io.TextIOBase):
 
 
 def say(text: str, priority: int = WARNING) -> None:
-    """Write a line to the keeper's log."""
+    """Writes a line to the keeper's log."""
     log(priority, f"keeper: {text}")
 
 
 def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[Ward]]:
-    """Return (root, supervisor arguments, extra wards); argparse would cost this process a megabyte."""
+    """Returns the root, the supervisor's arguments and the other managed processes.
+
+    This avoids argparse, which would add a megabyte to the process.
+    """
     root = ""
     supervisor: list[str] = []
     extra: list[Ward] = []
@@ -377,7 +380,7 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[Ward]]:
 
 
 def main(arguments: list[str]) -> int:
-    """Run the keeper: --root ROOT --cgroup-parent PARENT [--pool N] [--ward[-on-demand] NAME=JSON_ARGV ...]."""
+    """Runs the keeper: --root ROOT --cgroup-parent PARENT [--pool N] [--ward[-on-demand] NAME=JSON_ARGV ...]."""
     sys.stderr = Complaints()
     root, supervisor, extra = parse_arguments(arguments)
     os.makedirs(root, 0o700, exist_ok=True)

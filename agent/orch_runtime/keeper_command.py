@@ -52,7 +52,7 @@ def _bundle_plan(arguments: argparse.Namespace) -> Plan:
 
 
 def _oci_state(state: ContainerState) -> dict[str, Any]:
-    """Return the state object of the OCI runtime specification (runtime.md, "State")."""
+    """Returns the state object of the OCI runtime specification (runtime.md, "State")."""
     status = "stopped" if state.status == STATUS_EXITED else state.status
     return {
         "ociVersion": "1.2.0",
@@ -214,7 +214,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command against the keeper of `--root`."""
+    """Runs one command against the keeper of `--root`."""
     arguments = _parser().parse_args(argv)
     if arguments.command == "keeper":
         command = keeper_argv(str(Path(arguments.root).absolute()), arguments.cgroup_parent, pool_size=arguments.pool)

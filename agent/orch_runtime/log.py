@@ -14,18 +14,18 @@ ERROR, WARNING, INFO = 3, 4, 6
 
 
 def logs_to_journal() -> bool:
-    """Return whether standard error is connected to the journal (``JOURNAL_STREAM`` in ``systemd.exec(5)``)."""
+    """Returns whether standard error is connected to the journal (``JOURNAL_STREAM`` in ``systemd.exec(5)``)."""
     status = os.fstat(2)
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
 def log(priority: int, text: str) -> None:
-    """Write one line with a syslog priority."""
+    """Writes one line with a syslog priority."""
     prefix = f"<{priority}>" if logs_to_journal() else time.strftime("%Y-%m-%dT%H:%M:%SZ ", time.gmtime())
     sys.stderr.write(f"{prefix}{text}\n")
     sys.stderr.flush()
 
 
 def log_location(root: str) -> str:
-    """Return where a user finds the log of the keeper and its children."""
+    """Returns where a user finds the log of the keeper and its children."""
     return "journalctl -u 'orch*'" if logs_to_journal() else f"{root}/keeper.log"

@@ -34,3 +34,10 @@ STATUS_EXITED = "exited"
 EVENT_EXIT = "exit"
 EVENT_OOM = "oom"
 EVENT_EXEC_STARTED = "exec-started"
+
+
+# Prefixes of a container's entries in the descriptor store. Entries outlive upgrades, so these must not change.
+CONTROL_PREFIX = "control:"
+INPUT_PREFIX = "input:"
+LOG_PREFIX = "log:"
+PIDFD_PREFIX = "end:"

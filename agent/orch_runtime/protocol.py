@@ -176,10 +176,10 @@ def parse_event(message: Mapping[str, Any]) -> ExitEvent | OomEvent | None:
 
 
 def encode(message: Mapping[str, object]) -> bytes:
-    """Encode one message.
+    """Encodes one message.
 
     Raises:
-        ProtocolFailure: it is larger than MAX_MESSAGE_BYTES.
+        ProtocolFailure: It is larger than MAX_MESSAGE_BYTES.
     """
     data = json.dumps(message, separators=(",", ":")).encode()
     if len(data) > MAX_MESSAGE_BYTES:
@@ -188,10 +188,10 @@ def encode(message: Mapping[str, object]) -> bytes:
 
 
 def decode(data: bytes) -> dict[str, Any]:
-    """Decode one message.
+    """Decodes one message.
 
     Raises:
-        ProtocolFailure: it is not a JSON object.
+        ProtocolFailure: It is not a JSON object.
     """
     try:
         message = json.loads(data)

@@ -42,7 +42,7 @@ else:
 
 
 def replace(given: _T, **changes: Any) -> _T:
-    """Return a copy of a value with some fields changed."""
+    """Returns a copy of a value with some fields changed."""
     return type(given)(**{**vars(given), **changes})
 
 
@@ -52,7 +52,7 @@ class _Settings:
     strict = True
     object_hook = object_pairs_hook = array_hook = None
     parse_float, parse_int, parse_constant = float, int, float
-    memo: dict[str, str] = {}  # noqa: RUF012 -- the scanner's own
+    memo: dict[str, str] = {}  # noqa: RUF012 -- owned by the scanner
 
 
 _SPACE = " \t\n\r"

@@ -1,4 +1,4 @@
-"""Fixtures for tests that run real containers; each node is checked for leaks when it ends."""
+"""Fixtures for tests that run real containers. Each node is checked for leaks at teardown."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def busybox_rootfs() -> Iterator[Path]:
 
 
 def _node(rootfs: Path) -> Iterator[RuntimeNode]:
-    # On tmpfs where there is one: ROOT is on /run of a real node, and tests are not about the disk.
+    # Prefer tmpfs, as on a real node, where ROOT is under /run.
     base = "/dev/shm" if Path("/dev/shm").is_dir() else None
     folder = Path(tempfile.mkdtemp(prefix="orch-test-", dir=base))
     node = RuntimeNode(folder, rootfs, folder.name.removeprefix("orch-test-"))
@@ -74,7 +74,7 @@ def node(busybox_rootfs: Path) -> Iterator[RuntimeNode]:
 
 @pytest.fixture
 def own_node(busybox_rootfs: Path) -> Iterator[RuntimeNode]:
-    """A node of the test's own, to do violence to."""
+    """A private node that the test may break."""
     yield from _node(busybox_rootfs)
 
 
@@ -87,7 +87,7 @@ def client(node: RuntimeNode) -> Iterator[RuntimeClient]:
 
 @pytest.fixture(scope="module")
 def oci(busybox_rootfs: Path) -> Iterator[OciRoot]:
-    """A root with a writable rootfs; it leaves no group, no mount."""
+    """An OCI root with a writable rootfs, checked for leaked cgroups and mounts."""
     folder = Path(tempfile.mkdtemp(prefix="orch-oci-"))
     shutil.copytree(busybox_rootfs, folder / "rootfs", symlinks=True)
     root = OciRoot(folder, folder / "rootfs")

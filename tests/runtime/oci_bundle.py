@@ -14,7 +14,7 @@ from orch_runtime.config import default_config
 
 
 class OciRoot:
-    """A `--root` of its own, with bundles whose groups are below one folder."""
+    """A private `--root` whose containers share one parent cgroup."""
 
     def __init__(self, folder: Path, rootfs: Path) -> None:
         self.folder = folder
@@ -24,13 +24,13 @@ class OciRoot:
         self.program = [str(Path(sys.executable).with_name("orch-runtime"))]
 
     def config(self, *args: str) -> dict[str, Any]:
-        """Return a config running `args`; the rootfs is writable, as the tests' own copy is."""
+        """Returns a config that runs `args` on the tests' writable copy of the rootfs."""
         config = default_config(args=list(args), env=["PATH=/bin:/usr/bin"])
         config["root"]["path"] = str(self.rootfs)
         return config
 
     def bundle(self, container_id: str, config: dict[str, Any]) -> Path:
-        """Write a bundle; returns its folder."""
+        """Writes a bundle and returns its directory."""
         config["linux"].setdefault("cgroupsPath", f"/{self.top}/{container_id}")
         folder = self.folder / f"bundle-{container_id}"
         folder.mkdir(exist_ok=True)
@@ -38,11 +38,11 @@ class OciRoot:
         return folder
 
     def words(self, *words: str) -> list[str]:
-        """Return the command line of one command."""
+        """Returns the command line of one command."""
         return [*self.program, "--root", str(self.root), *words]
 
     def command(self, *words: str, stdin: str = "", **options: Any) -> subprocess.CompletedProcess[str]:
-        """Run one command to its end."""
+        """Runs a command and waits for it."""
         return subprocess.run(
             self.words(*words),
             input=stdin,
@@ -54,11 +54,11 @@ class OciRoot:
         )
 
     def run(self, container_id: str, config: dict[str, Any], *flags: str) -> subprocess.CompletedProcess[str]:
-        """Run a container in the foreground."""
+        """Runs a container in the foreground."""
         return self.command("run", "--bundle", str(self.bundle(container_id, config)), *flags, container_id)
 
     def detached(self, verb: str, container_id: str, config: dict[str, Any], *flags: str) -> int:
-        """Create or run a container that keeps no stream of ours; returns the exit code."""
+        """Creates or runs a container that inherits none of the test's streams. Returns the exit code."""
         bundle = self.bundle(container_id, config)
         words = self.words(verb, "--bundle", str(bundle))
         nowhere = subprocess.DEVNULL
@@ -67,16 +67,16 @@ class OciRoot:
         ).returncode
 
     def state(self, container_id: str) -> dict[str, Any]:
-        """Return a container's state."""
+        """Returns a container's state."""
         document: dict[str, Any] = json.loads(self.command("state", container_id).stdout)
         return document
 
     def groups(self) -> list[Path]:
-        """Return what is left of the containers' groups."""
+        """Returns the container cgroups that still exist."""
         return [path for path in Path("/sys/fs/cgroup").glob(f"*/{self.top}/*") if path.is_dir()]
 
     def clean(self) -> None:
-        """Delete every container and the folder of groups."""
+        """Deletes all containers and their parent cgroup."""
         for container_id in self.command("list", "-q").stdout.split():
             self.command("delete", "--force", container_id)
         for path in Path("/sys/fs/cgroup").glob(f"*/{self.top}"):

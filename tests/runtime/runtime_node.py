@@ -1,4 +1,4 @@
-"""A node's runtime for tests: a keeper of its own below a temporary folder, with a busybox root file system."""
+"""A test runtime with its own keeper in a temporary directory and a busybox root file system."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ APPLETS = [
 
 
 def wait_for(condition: Callable[[], object], what: str, timeout_s: float = 15.0) -> Any:
-    """Poll until condition() is true; fail with `what` after timeout_s."""
+    """Polls until `condition()` is true, or fails with `what` after `timeout_s` seconds."""
     deadline = time.monotonic() + timeout_s
     while True:
         value = condition()
@@ -68,7 +68,7 @@ def wait_for(condition: Callable[[], object], what: str, timeout_s: float = 15.0
 
 
 def make_busybox_rootfs(path: Path) -> Path:
-    """Make a small root file system."""
+    """Creates a small root file system."""
     (path / "bin").mkdir(parents=True)
     shutil.copy(BUSYBOX, path / "bin/busybox")
     for applet in APPLETS:
@@ -84,7 +84,7 @@ def make_busybox_rootfs(path: Path) -> Path:
 
 
 class RuntimeNode:
-    """A running keeper and supervisor, and a way to make plans for it."""
+    """A running keeper and supervisor, with helpers for building plans."""
 
     def __init__(self, folder: Path, rootfs: Path, name: str) -> None:
         self.root = folder / "run"
@@ -95,12 +95,12 @@ class RuntimeNode:
         self._count = 0
 
     def start(self, **options: Any) -> RuntimeNode:
-        """Start the keeper."""
+        """Starts the keeper."""
         ensure_keeper(str(self.root), self.cgroup_parent, **options)
         return self
 
     def client(self) -> RuntimeClient:
-        """Connect."""
+        """Returns a new connection to the supervisor."""
         return RuntimeClient(str(self.root / "runtime.sock"), timeout_s=30.0)
 
     def plan(
@@ -113,7 +113,7 @@ class RuntimeNode:
         lower: Sequence[str] = (),
         **options: Any,
     ) -> Plan:
-        """Make a plan with an overlay of its own; `change` edits the OCI config."""
+        """Returns a plan with a new overlay. `change` edits the OCI config first."""
         self._count += 1
         container_id = container_id or f"t{self._count}"
         config = default_config(args=args, hostname="box")
@@ -131,24 +131,24 @@ class RuntimeNode:
         )
 
     def log_path(self, container_id: str) -> Path:
-        """Where a container's log is."""
+        """Returns the path of a container's log."""
         return self.folder / f"{container_id}.log"
 
     def output(self, container_id: str, stream: str = "") -> str:
-        """Return what a container has written."""
+        """Returns a container's output."""
         path = self.log_path(container_id)
         records = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
         return "".join(record["log"] for record in records if stream in ("", record["stream"]))
 
     def run_to_end(self, client: RuntimeClient, plan: Plan, timeout_s: float = 15.0) -> tuple[ContainerState, str]:
-        """Run, wait for the exit, delete; returns the final state and the output."""
+        """Runs a container to completion, deletes it and returns its final state and output."""
         client.run(plan)
         state = self.wait_exit(client, plan["id"], timeout_s)
         client.delete(plan["id"])
         return state, self.output(plan["id"])
 
     def wait_exit(self, client: RuntimeClient, container_id: str, timeout_s: float = 15.0) -> ContainerState:
-        """Wait until a container has exited."""
+        """Waits until a container has exited."""
 
         def exited() -> ContainerState | None:
             state = client.state(container_id)
@@ -158,16 +158,16 @@ class RuntimeNode:
         return state
 
     def pids(self) -> Mapping[str, int]:
-        """Return the process ids of keeper and supervisor."""
+        """Returns the PIDs of the keeper and the supervisor."""
         with self.client() as client:
             version = client.version()
         return {"supervisor": int(version["pid"]), "keeper": int(version["keeper_pid"])}
 
     def kill_keeper(self, *, with_supervisor: bool = False) -> None:
-        """Kill -9 the keeper, or both at once, and wait until nobody answers."""
+        """Kills the keeper, and optionally the supervisor, and waits until the socket stops responding."""
         pids = self.pids()
         if with_supervisor:
-            # It must not see the keeper's end.
+            # The supervisor must not notice that the keeper has died.
             os.kill(pids["supervisor"], signal.SIGSTOP)
         kill_and_wait(pids["keeper"])
         if with_supervisor:
@@ -175,7 +175,7 @@ class RuntimeNode:
         wait_for(lambda: not answers(str(self.root)), "silence of the supervisor")
 
     def stop(self) -> None:
-        """Stop everything and remove every trace."""
+        """Stops the runtime and cleans up."""
         try:
             client = self.client()
         except Unavailable:
@@ -196,13 +196,13 @@ def _alive(pid: int) -> bool:
 
 
 def kill_and_wait(pid: int) -> None:
-    """Kill -9, and wait until the process is gone."""
+    """Kills a process and waits until it is gone."""
     os.kill(pid, signal.SIGKILL)
     wait_for(lambda: not _alive(pid), f"death of {pid}")
 
 
 def first_exit(client: RuntimeClient, container_id: str, timeout_s: float = 15.0) -> ExitEvent:
-    """Return the exit event of a container."""
+    """Returns the exit event of a container."""
     for event in client.events(timeout_s):
         if isinstance(event, ExitEvent) and event.id == container_id:
             return event

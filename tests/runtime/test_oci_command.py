@@ -11,8 +11,8 @@ from runtime.oci_bundle import OciRoot
 from runtime.runtime_node import wait_for
 
 
-def test_run_gives_streams_and_exit_code_and_leaves_nothing(oci: OciRoot) -> None:
-    """`run` in the foreground has the caller's streams, ends with the program's code, and leaves no group or state."""
+def test_foreground_run(oci: OciRoot) -> None:
+    """A foreground `run` uses the caller's streams, returns the program's exit code and cleans up."""
     result = oci.run("fg", oci.config("sh", "-c", "read x; echo got$x; echo oops >&2; exit 7"))
     assert (result.returncode, result.stdout, result.stderr) == (7, "got\n", "oops\n")
     assert oci.groups() == []
@@ -44,8 +44,8 @@ def test_life_cycle(oci: OciRoot) -> None:
     assert oci.groups() == []
 
 
-def test_what_cannot_run_leaves_nothing(oci: OciRoot) -> None:
-    """A program that is missing ends with 127, another failure names its place, and neither leaves a container."""
+def test_failed_start_cleans_up(oci: OciRoot) -> None:
+    """A missing program exits with 127, other failures name the field, and neither leaves a container behind."""
     missing = oci.run("bad", oci.config("nope"))
     assert (missing.returncode, "nope: executable file not found" in missing.stderr) == (127, True)
     config = oci.config("true")
@@ -64,7 +64,7 @@ def test_what_cannot_run_leaves_nothing(oci: OciRoot) -> None:
 
 
 def test_user_namespace(oci: OciRoot) -> None:
-    """With a user namespace root of the container is the mapped user outside, and may set its own hostname."""
+    """In a user namespace, root maps to the configured host user and can set the hostname."""
     config = oci.config("sh", "-c", "cat /proc/self/uid_map; id -u; hostname; echo 1 > /dev/null && echo device")
     config["linux"]["namespaces"].append({"type": "user"})
     config["linux"]["uidMappings"] = [{"containerID": 0, "hostID": 100000, "size": 65536}]
@@ -85,7 +85,7 @@ def test_user_namespace(oci: OciRoot) -> None:
 
 
 def test_hooks_run_in_order_with_the_state(oci: OciRoot) -> None:
-    """Each hook gets the container's state on its standard input, in the order that the specification has."""
+    """Hooks run in the specified order and receive the container's state on standard input."""
     log = oci.folder / "hooks"
     config = oci.config("true")
     stages = ("prestart", "createRuntime", "createContainer", "poststart", "poststop")
@@ -104,7 +104,7 @@ def test_hooks_run_in_order_with_the_state(oci: OciRoot) -> None:
 
 
 def test_seccomp_filters_by_call_and_argument(oci: OciRoot) -> None:
-    """A filter refuses the calls it names, with the error it names, and only for the arguments it names."""
+    """A filter denies only the listed calls and arguments, with the configured errno."""
     config = oci.config("sh", "-c", "mkdir /tmp/d; sleep 0 && echo slept; kill -9 $$")
     config["linux"]["seccomp"] = {
         "defaultAction": "SCMP_ACT_ALLOW",
@@ -119,8 +119,8 @@ def test_seccomp_filters_by_call_and_argument(oci: OciRoot) -> None:
     assert result.returncode == 1
 
 
-def test_terminal_goes_over_the_console_socket(oci: OciRoot) -> None:
-    """With a terminal the program's streams are one of the container's own, whose other end the caller receives."""
+def test_terminal_is_sent_over_the_console_socket(oci: OciRoot) -> None:
+    """The program runs on a terminal from the container's devpts, and the caller receives the master."""
     config = oci.config("sh", "-c", "tty; stty size")
     config["process"].update(terminal=True, consoleSize={"height": 33, "width": 99})
     path = oci.folder / "console"
@@ -140,8 +140,8 @@ def test_terminal_goes_over_the_console_socket(oci: OciRoot) -> None:
     assert oci.command("delete", "tty").returncode == 0
 
 
-def test_nothing_of_the_host_leaks_in(oci: OciRoot) -> None:
-    """The caller's descriptors stay outside the container unless they are preserved."""
+def test_host_descriptors_do_not_leak(oci: OciRoot) -> None:
+    """The container inherits the caller's descriptors only if they are explicitly preserved."""
     script = "ls /proc/self/fd | wc -l; cat <&3 2>/dev/null"
     with (oci.folder / "secret").open("w+") as file:
         file.write("preserved\n")

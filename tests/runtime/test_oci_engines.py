@@ -1,4 +1,4 @@
-"""Podman and Docker's engine drive orch-runtime, where they are installed."""
+"""Runs Podman and Docker Engine with orch-runtime, if they are installed."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ import pytest
 from orch_runtime.cgroups.interface import remove_tree
 from runtime.runtime_node import wait_for
 
-# Podman asks for more than this by itself, which needs CAP_SYS_RESOURCE.
+# Podman's default limits are higher and would need CAP_SYS_RESOURCE.
 _PODMAN_LIMITS = ("--ulimit", "nofile=1024:4096", "--ulimit", "nproc=1024:4096")
 _MEMORY_FILES = "/sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max"
 
 
 class Engine:
-    """An engine of our own, whose containers are run by orch-runtime; both take the same commands."""
+    """A private Podman or Docker instance that uses orch-runtime. Both accept the same commands."""
 
     def __init__(self, command: list[str], run_flags: tuple[str, ...]) -> None:
         self._command = command
@@ -37,7 +37,7 @@ class Engine:
         return self.call("run", *self._run_flags, *words)
 
     def said(self, *words: str) -> str:
-        """Return what a command that has to succeed writes."""
+        """Runs a command that must succeed and returns its output."""
         done = self.call(*words)
         assert done.returncode == 0, f"{words}: {done.stderr}"
         return done.stdout.strip()
@@ -45,7 +45,7 @@ class Engine:
 
 @contextmanager
 def _folder_and_group() -> Iterator[tuple[Path, str]]:
-    """Give a folder and the name of a top group, and see that nothing of an engine stays mounted there."""
+    """Yields a directory and a top-level cgroup name, and ensures that the engine leaves no mounts behind."""
     folder = Path(tempfile.mkdtemp(prefix="orch-engine-"))
     top = f"orch-test-{uuid.uuid4().hex[:8]}"
     try:
@@ -112,7 +112,7 @@ def engine(request: pytest.FixtureRequest, busybox_rootfs: Path) -> Iterator[Eng
 
 
 def test_an_engine_runs_containers(engine: Engine) -> None:
-    """Run, logs, exec, limits, pause, stats and stop do what their users know, and errors reach them."""
+    """Run, logs, exec, limits, pause, stats and stop work as usual, and errors reach the user."""
     done = engine.run("--rm", "bb:1", "sh", "-c", "grep Seccomp: /proc/self/status; exit 7")
     assert (done.returncode, done.stdout.split()) == (7, ["Seccomp:", "2"]), done.stderr
     missing = engine.run("--rm", "bb:1", "no-such-program")
@@ -140,8 +140,8 @@ def test_an_engine_runs_containers(engine: Engine) -> None:
     engine.said("rm", "c1")
 
 
-def test_an_engine_gives_a_terminal_and_volumes(engine: Engine, tmp_path: Path) -> None:
-    """A terminal is the container's own, and what a volume gets lies on the host."""
+def test_engine_terminal_and_volumes(engine: Engine, tmp_path: Path) -> None:
+    """A container gets its own terminal, and writes to a volume appear on the host."""
     script = "tty; echo kept > /data/file; touch /etc/changed 2>/dev/null || echo read-only"
     done = engine.run("--rm", "-t", "--read-only", "--volume", f"{tmp_path}:/data", "bb:1", "sh", "-c", script)
     assert done.stdout.split() == ["/dev/pts/0", "read-only"], done.stderr

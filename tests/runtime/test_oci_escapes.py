@@ -1,4 +1,4 @@
-"""Known ways out of a container, tried against the OCI command line. The numbers are those of other runtimes' holes."""
+"""Known container escapes, attempted against the OCI command. The CVE numbers refer to other runtimes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _EXCHANGE = 2
 
 @pytest.fixture
 def image(oci: OciRoot) -> Iterator[Path]:
-    """A copy of the rootfs that a test may spoil."""
+    """A copy of the rootfs that a test may modify."""
     folder = oci.folder / "image"
     shutil.copytree(oci.rootfs, folder, symlinks=True)
     yield folder
@@ -31,7 +31,7 @@ def image(oci: OciRoot) -> Iterator[Path]:
 
 
 def _reopen_writable(fd: int) -> str:
-    """Try, as root of a namespace of one's own, to make a mount writable that fd lies on; returns what happened."""
+    """Tries to make the mount of `fd` writable as root in a new namespace, and returns the outcome."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -52,10 +52,10 @@ def _reopen_writable(fd: int) -> str:
 
 @pytest.mark.parametrize("by", ["launcher", "module"])
 def test_the_interpreter_cannot_be_written(oci: OciRoot, by: str) -> None:
-    """What a process on its way into a container shows as /proc/PID/exe cannot be written (CVE-2019-5736).
+    """The interpreter cannot be overwritten through /proc/PID/exe (CVE-2019-5736).
 
-    Not by a neighbour in its process namespace that may trace it, and not later, when nobody runs it any more: its
-    mount is read-only, and cannot be changed.
+    Its mount is read-only and cannot be remounted. This holds for an attacker with ptrace access in the same PID
+    namespace, even after the process has exited.
     """
     if by == "module":
         oci.program = [sys.executable, "-m", "orch_runtime.command"]
@@ -78,7 +78,7 @@ def test_the_interpreter_cannot_be_written(oci: OciRoot, by: str) -> None:
 
 
 def test_no_module_is_loaded_from_an_image(oci: OciRoot, image: Path) -> None:
-    """An image that has modules where Python looks for them on the host gets none of them executed."""
+    """Modules that an image places on the host's Python path are never executed."""
     planted = "open('/pwned', 'w').close()\n"
     own = Path(orch_runtime.__file__).parent
     names = [
@@ -108,8 +108,8 @@ def test_no_module_is_loaded_from_an_image(oci: OciRoot, image: Path) -> None:
     assert not (image / "pwned").exists()
 
 
-def test_descriptors_do_not_lead_out(oci: OciRoot) -> None:
-    """No working directory below /proc/self/fd is the host's, of a new container or of `exec` (CVE-2024-21626)."""
+def test_working_directory_cannot_escape_through_descriptors(oci: OciRoot) -> None:
+    """Neither `run` nor `exec` reaches the host with a working directory in /proc/self/fd (CVE-2024-21626)."""
     secret = oci.folder / "secret-of-the-host"
     secret.write_text("secret\n")
     steal = ["cat", "../" * 20 + str(secret).lstrip("/")]
@@ -131,10 +131,10 @@ def test_descriptors_do_not_lead_out(oci: OciRoot) -> None:
         oci.command("delete", "--force", "holder")
 
 
-def test_links_that_change_meanwhile_do_not_lead_mounts_out(oci: OciRoot) -> None:
-    """Whoever exchanges folders and links of a shared volume while mounts are made gets none on the host.
+def test_symlink_race_cannot_redirect_mounts(oci: OciRoot) -> None:
+    """Swapping directories and symlinks in a shared volume does not redirect a mount to the host.
 
-    That is the race of CVE-2021-30465 and CVE-2024-45310, run as fast as the machine can.
+    This runs the race of CVE-2021-30465 and CVE-2024-45310 as fast as possible.
     """
     volume, outside = oci.folder / "volume", oci.folder / "outside-volume"
     (volume / "a").mkdir(parents=True)
@@ -165,8 +165,8 @@ def test_links_that_change_meanwhile_do_not_lead_mounts_out(oci: OciRoot) -> Non
         racer.join()
 
 
-def test_links_of_the_image_do_not_lead_mounts_out(oci: OciRoot, image: Path) -> None:
-    """A mount on a link to a path of the host's lands inside the rootfs, also when there is nothing yet."""
+def test_image_symlinks_cannot_redirect_mounts(oci: OciRoot, image: Path) -> None:
+    """A mount target that links to a host path resolves inside the rootfs, even if the link dangles."""
     outside = oci.folder / "outside"
     outside.mkdir()
     (image / "link").symlink_to(outside)
@@ -178,8 +178,8 @@ def test_links_of_the_image_do_not_lead_mounts_out(oci: OciRoot, image: Path) ->
 
 
 @pytest.mark.parametrize("name", ["proc", "sys", "dev"])
-def test_trees_of_the_kernel_may_not_be_links(oci: OciRoot, image: Path, name: str) -> None:
-    """An image whose /proc, /sys or /dev is a link is refused: what is masked there would be masked elsewhere."""
+def test_kernel_mount_points_cannot_be_symlinks(oci: OciRoot, image: Path, name: str) -> None:
+    """An image whose /proc, /sys or /dev is a symlink is rejected, because masks would miss their targets."""
     if (image / name).exists():
         (image / name).rmdir()
     (image / "elsewhere").mkdir()
@@ -190,11 +190,8 @@ def test_trees_of_the_kernel_may_not_be_links(oci: OciRoot, image: Path, name: s
     assert (refused.returncode, f"/{name}: Too many levels of symbolic links" in refused.stderr) == (1, True)
 
 
-def test_masks_and_consoles_cover_what_they_are_for(oci: OciRoot, image: Path) -> None:
-    """Links that an image has as /dev/null and /dev/console neither unmask a file nor get another one covered.
-
-    The first is CVE-2025-31133, the second CVE-2025-52565.
-    """
+def test_symlinks_cannot_redirect_masks_or_the_console(oci: OciRoot, image: Path) -> None:
+    """Symlinks at /dev/null (CVE-2025-31133) and /dev/console (CVE-2025-52565) cannot unmask or cover files."""
     (image / "dev").mkdir(exist_ok=True)
     (image / "dev/null").symlink_to("/proc/version")
     config = oci.config("sh", "-c", "stat -c %t:%T /proc/keys; wc -c < /proc/keys; ls -l /dev/null")
@@ -216,8 +213,8 @@ def test_masks_and_consoles_cover_what_they_are_for(oci: OciRoot, image: Path) -
     assert (refused.returncode, "/dev/console: Too many levels" in refused.stderr) == (1, True)
 
 
-def test_sysctls_are_written_to_the_kernel_alone(oci: OciRoot) -> None:
-    """A volume mounted over /proc/sys does not get what is meant for the kernel (CVE-2025-52881)."""
+def test_sysctl_writes_cannot_be_redirected(oci: OciRoot) -> None:
+    """A volume mounted over /proc/sys does not receive sysctl writes (CVE-2025-52881)."""
     trap = oci.folder / "trap"
     (trap / "net/ipv4").mkdir(parents=True)
     target = trap / "net/ipv4/ip_forward"
@@ -231,8 +228,8 @@ def test_sysctls_are_written_to_the_kernel_alone(oci: OciRoot) -> None:
     assert target.read_text() == "untouched\n"
 
 
-def test_what_is_kept_of_a_container_is_its_owners(oci: OciRoot) -> None:
-    """The copy of a config, which may hold secrets, is for its owner only, by folder and by file."""
+def test_container_state_is_private(oci: OciRoot) -> None:
+    """Only the owner can access the state directory and the stored config, which may contain secrets."""
     assert oci.detached("create", "private", oci.config("true")) == 0
     folder = oci.root / "private"
     modes = [path.stat().st_mode & 0o777 for path in (oci.root, folder, folder / "config.json")]

@@ -1,4 +1,4 @@
-"""What config.json can ask for beyond a plain container, done on the real kernel."""
+"""Optional features of config.json, on the real kernel."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _SECCOMP_IOCTL_NOTIF_RECV, _SECCOMP_IOCTL_NOTIF_SEND = 0xC0502100, 0xC0182101
 _MAPS = [{"containerID": 0, "hostID": 100000, "size": 1000}]
 
 
-def test_a_container_without_mounts_of_its_own_leaves_none(oci: OciRoot) -> None:
-    """Without a mount namespace of its own a container has its files all the same, `exec` too, and the host none."""
+def test_shared_mount_namespace_leaks_no_mounts(oci: OciRoot) -> None:
+    """Without a mount namespace, the container and `exec` see its mounts but the host does not."""
     config = oci.config("sleep", "100")
     config["linux"]["namespaces"] = [entry for entry in config["linux"]["namespaces"] if entry["type"] != "mount"]
     assert oci.detached("run", "shared", config, "--detach") == 0
@@ -39,8 +39,8 @@ def test_a_container_without_mounts_of_its_own_leaves_none(oci: OciRoot) -> None
     assert oci.command("delete", "--force", "shared").returncode == 0
 
 
-def test_idmapped_mounts_show_other_owners(oci: OciRoot) -> None:
-    """A mount's files change owners by its maps, without a user namespace too."""
+def test_idmapped_mounts_shift_ownership(oci: OciRoot) -> None:
+    """An idmapped mount shifts file ownership, even without a user namespace."""
     volume = oci.folder / "owned"
     volume.mkdir()
     (volume / "file").write_text("")
@@ -54,7 +54,7 @@ def test_idmapped_mounts_show_other_owners(oci: OciRoot) -> None:
 
 
 def test_devices_in_a_user_namespace(oci: OciRoot) -> None:
-    """A container with other users has the devices its config lists, with their owners, though it can make none."""
+    """A container in a user namespace gets its configured devices and owners, although it cannot call mknod."""
     config = oci.config("sh", "-c", "stat -c %u:%g:%t:%T /dev/own; echo x > /dev/null; mknod /dev/y c 1 3 || echo none")
     config["linux"]["namespaces"].append({"type": "user"})
     config["linux"].update(uidMappings=_MAPS, gidMappings=_MAPS, sysctl={})
@@ -71,7 +71,7 @@ def test_devices_in_a_user_namespace(oci: OciRoot) -> None:
 
 
 def test_network_devices_move_in_with_their_addresses(oci: OciRoot) -> None:
-    """A device of the host's becomes the container's, under its new name, up and with the addresses it had."""
+    """A host network device is moved into the container, renamed and brought up with its addresses."""
     ours, theirs = (f"ot{uuid.uuid4().hex[:8]}" for _ in range(2))
     subprocess.run(["ip", "link", "add", ours, "type", "veth", "peer", "name", theirs], check=True, timeout=20)
     try:
@@ -85,8 +85,8 @@ def test_network_devices_move_in_with_their_addresses(oci: OciRoot) -> None:
         subprocess.run(["ip", "link", "delete", ours], check=False, capture_output=True, timeout=20)
 
 
-def test_programs_run_when_and_where_they_are_told(oci: OciRoot) -> None:
-    """Scheduler, I/O priority, memory policy and, for `exec`, processors are set for the program."""
+def test_scheduling_settings_are_applied(oci: OciRoot) -> None:
+    """The scheduler, I/O priority, memory policy and exec CPU affinity are applied."""
     config = oci.config("sleep", "100")
     config["process"].update(
         scheduler={"policy": "SCHED_BATCH", "nice": 5}, ioPriority={"class": "IOPRIO_CLASS_IDLE", "priority": 0}
@@ -106,12 +106,12 @@ def test_programs_run_when_and_where_they_are_told(oci: OciRoot) -> None:
 
 
 def _answer_one_call(listener: socket.socket, said: dict[str, Any]) -> None:
-    """Do what a program that listens for system calls does: take a call, and have it fail for want of space."""
+    """Acts as a seccomp agent that receives one system call and fails it with ENOSPC."""
     connection, _ = listener.accept()
     text, descriptors, _, _ = socket.recv_fds(connection, 65536, 1)
     connection.close()
     said.update(json.loads(text))
-    # include/uapi/linux/seccomp.h: struct seccomp_notif begins, and seccomp_notif_resp does, with the call's id.
+    # include/uapi/linux/seccomp.h: seccomp_notif and seccomp_notif_resp both start with the notification ID.
     call = bytearray(80)
     fcntl.ioctl(descriptors[0], _SECCOMP_IOCTL_NOTIF_RECV, call)
     answer = call[:8] + struct.pack("=qiI", 0, -errno.ENOSPC, 0)
@@ -119,8 +119,8 @@ def _answer_one_call(listener: socket.socket, said: dict[str, Any]) -> None:
     os.close(descriptors[0])
 
 
-def test_another_program_is_asked_about_calls(oci: OciRoot) -> None:
-    """Who listens gets the container's state, and what it answers is what the call does, of `exec` too."""
+def test_seccomp_agent_handles_calls(oci: OciRoot) -> None:
+    """The seccomp agent receives the container's state and decides the result of calls, also for `exec`."""
     path = oci.folder / "calls.sock"
     config = oci.config("sh", "-c", "mkdir /told; sleep 100")
     config["linux"]["seccomp"] = {
@@ -151,7 +151,7 @@ def test_another_program_is_asked_about_calls(oci: OciRoot) -> None:
 
 
 def test_an_ordinary_user_runs_a_container(oci: OciRoot) -> None:
-    """Without root, and without ids of /etc/subuid, there is a container that has its user alone."""
+    """A non-root user without subordinate IDs can run a container with a single mapped ID."""
     if not Path("/dev/net/tun").exists():
         pytest.skip("the host that is made for this user has a /dev/net/tun, which this kernel has not")
     folder = oci.folder / "ordinary"
@@ -180,7 +180,7 @@ def test_an_ordinary_user_runs_a_container(oci: OciRoot) -> None:
 
 
 def test_readiness_reaches_the_service_manager(oci: OciRoot) -> None:
-    """`start` waits for READY=1 of a program and passes on that, and its process, but nothing else."""
+    """`start` waits for READY=1 and forwards only that and the main PID."""
     path = oci.folder / "notify.sock"
     script = "echo $NOTIFY_SOCKET; sleep 100"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

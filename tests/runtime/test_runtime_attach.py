@@ -1,4 +1,4 @@
-"""Standard input and terminals of containers, and those who are attached to them."""
+"""Container standard input, terminals and attached clients."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 
 def with_terminal(config: dict[str, Any]) -> None:
-    """Give a container a terminal of 30 rows and 90 columns."""
+    """Gives a container a terminal of 30 rows and 90 columns."""
     config["process"]["terminal"] = True
     config["process"]["consoleSize"] = {"height": 30, "width": 90}
 
 
 class Attached:
-    """Somebody at a container: what it writes, and a way to write to it."""
+    """A client that is attached to a container."""
 
     def __init__(self, client: RuntimeClient, container_id: str) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -45,11 +45,11 @@ class Attached:
             self.input = array.array("i", rights[0][2])[0] if rights else -1
 
     def write(self, data: bytes) -> None:
-        """Type."""
+        """Writes to the container's input."""
         assert os.write(self.input, data) == len(data)
 
     def read_until(self, wanted: bytes, limit_s: float = 20.0) -> bytes:
-        """Read until `wanted` has come; b"" stands for the end."""
+        """Reads until `wanted` appears, or until end of file if it is empty."""
         deadline = time.monotonic() + limit_s
         got = b""
         while not wanted or wanted not in got:
@@ -63,14 +63,14 @@ class Attached:
         return got
 
     def leave(self) -> None:
-        """Go away."""
+        """Detaches from the container."""
         for fd in {self.stdout, self.stderr, self.input} - {-1}:
             os.close(fd)
 
 
 @pytest.fixture
 def reader(node: RuntimeNode, client: RuntimeClient) -> Iterator[Plan]:
-    """A container that answers each line that it reads."""
+    """A container that responds to each line of input."""
     plan = node.plan(["sh", "-c", 'while read -r line; do echo "got $line"; done; echo over'], stdin=True)
     client.run(plan)
     yield plan
@@ -78,7 +78,7 @@ def reader(node: RuntimeNode, client: RuntimeClient) -> Iterator[Plan]:
 
 
 def test_input_stays_open(node: RuntimeNode, client: RuntimeClient, reader: Plan) -> None:
-    """A container reads what those attached write, all see the answers, and its input outlives their leaving."""
+    """Attached clients can write input and all see the output. The input stays open after they detach."""
     first, second = Attached(client, reader["id"]), Attached(client, reader["id"])
     assert first.answer == {"stdin": True, "terminal": False}
     first.write(b"one\n")
@@ -94,7 +94,7 @@ def test_input_stays_open(node: RuntimeNode, client: RuntimeClient, reader: Plan
 
 @pytest.mark.parametrize("init", [False, True])
 def test_terminal(node: RuntimeNode, client: RuntimeClient, *, init: bool) -> None:
-    """A program on a terminal has its size, job control and /dev/console; its output is logged as well."""
+    """A program on a terminal gets the window size, job control and /dev/console, and its output is logged."""
     plan = node.plan(["sh"], change=with_terminal, stdin=True, init=init)
     client.run(plan)
     attached = Attached(client, plan["id"])
@@ -117,8 +117,8 @@ def test_terminal(node: RuntimeNode, client: RuntimeClient, *, init: bool) -> No
     assert "42\r\n" in node.output(plan["id"])
 
 
-def test_prompt_comes_at_once(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Who is attached sees a line before its end; the log has whole lines."""
+def test_prompt_is_not_buffered(node: RuntimeNode, client: RuntimeClient) -> None:
+    """Attached clients see incomplete lines immediately, while the log contains whole lines."""
     plan = node.plan(["sh", "-c", "read x; printf 'name? '; read name; echo hello $name"], stdin=True)
     client.run(plan)
     attached = Attached(client, plan["id"])
@@ -132,8 +132,8 @@ def test_prompt_comes_at_once(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_over_a_kill_of_the_supervisor(own_node: RuntimeNode, *, terminal: bool) -> None:
-    """Input, terminal and those attached outlive a kill of the supervisor, and so does what was written meanwhile."""
+def test_attachments_survive_supervisor_crash(own_node: RuntimeNode, *, terminal: bool) -> None:
+    """Input, terminals, attachments and pending output survive a supervisor crash."""
     node = own_node
     script = 'trap "echo meanwhile" USR1; echo ready; while :; do if read -r line; then echo "got $line"; fi; done'
     plan = node.plan(["sh", "-c", script], change=with_terminal if terminal else None, stdin=True)
@@ -160,8 +160,8 @@ def test_over_a_kill_of_the_supervisor(own_node: RuntimeNode, *, terminal: bool)
 
 
 @pytest.mark.parametrize("init", [False, True])
-def test_over_a_kill_of_keeper_and_supervisor(own_node: RuntimeNode, *, init: bool) -> None:
-    """The input and the log of a container are found again when both that held them have been killed at once."""
+def test_streams_survive_keeper_and_supervisor_crash(own_node: RuntimeNode, *, init: bool) -> None:
+    """A container's input and log are reopened after the keeper and supervisor are killed together."""
     node = own_node
     plan = node.plan(["sh", "-c", 'while read -r line; do echo "got $line"; done'], stdin=True, init=init)
     with node.client() as client:
@@ -177,8 +177,8 @@ def test_over_a_kill_of_keeper_and_supervisor(own_node: RuntimeNode, *, init: bo
     assert node.output(plan["id"]) == "got after\n"
 
 
-def test_terminal_over_a_kill_of_the_keeper(own_node: RuntimeNode) -> None:
-    """A program on a terminal does not notice that the keeper was killed, nor that its supervisor was afterwards."""
+def test_terminal_survives_keeper_crash(own_node: RuntimeNode) -> None:
+    """A program on a terminal is unaffected when the keeper and then the supervisor are killed."""
     node = own_node
     plan = node.plan(["sh", "-c", 'while read -r line; do echo "got $line"; done'], change=with_terminal, stdin=True)
     with node.client() as client:
@@ -199,8 +199,8 @@ def test_terminal_over_a_kill_of_the_keeper(own_node: RuntimeNode) -> None:
     assert "got first" in node.output(plan["id"])
 
 
-def test_slow_listener_holds_nobody_up(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Who does not read what it is attached to is told how much was left out; the program runs on."""
+def test_slow_client_does_not_block_the_container(node: RuntimeNode, client: RuntimeClient) -> None:
+    """A slow client is notified of how much output was dropped, and the program keeps running."""
     script = "read x; i=0; while [ $i -lt 40 ]; do head -c 8191 /dev/zero | tr '\\0' a; echo; i=$((i+1)); done; read y"
     plan = node.plan(["sh", "-c", f"{script}; echo end"], stdin=True)
     client.run(plan)
@@ -217,7 +217,7 @@ def test_slow_listener_holds_nobody_up(node: RuntimeNode, client: RuntimeClient)
 
 
 def test_without_input(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A container without standard input can be listened to, one that has ended cannot."""
+    """A client can attach to a container without standard input, but not to one that has exited."""
     plan = node.plan(["sh", "-c", "while [ ! -e /tmp/go ]; do sleep 0.01; done; echo here; cat; echo there >&2"])
     client.run(plan)
     attached = Attached(client, plan["id"])

@@ -14,8 +14,8 @@ from orch_runtime.cgroups.v2 import CgroupV2
 from runtime.runtime_node import wait_for
 
 
-def test_birth_freeze_kill(tmp_path: Path) -> None:
-    """A process is born inside its group, can be frozen, and is killed while frozen; the group goes with it."""
+def test_clone_freeze_kill(tmp_path: Path) -> None:
+    """A process starts in its cgroup, can be frozen and killed while frozen, and the cgroup can be removed."""
     mount = read_cgroup_mounts()[1]
     if os.geteuid() != 0 or not mount:
         pytest.skip("needs root and a cgroup2 mount")
@@ -45,7 +45,7 @@ def test_birth_freeze_kill(tmp_path: Path) -> None:
 
 
 def _opens(backend: CgroupV2, *attempts: tuple[str, int]) -> str:
-    """Open devices in a process of the group; returns y or n for each."""
+    """Opens devices from a process in the cgroup, and returns y or n for each."""
     folder = backend.open_for_clone("c")
     reader, writer = os.pipe()
     pid, pidfd = process.clone3(0, folder)
@@ -64,8 +64,8 @@ def _opens(backend: CgroupV2, *attempts: tuple[str, int]) -> str:
     return answer
 
 
-def test_device_rules_hold_and_are_replaced() -> None:
-    """A group's processes open what its rules allow, and as they allow it; new ones replace the old."""
+def test_device_rules_are_enforced_and_replaced() -> None:
+    """Processes get only the device access that the rules allow, and new rules replace old ones."""
     mount = read_cgroup_mounts()[1]
     if os.geteuid() != 0 or not mount:
         pytest.skip("needs root and a cgroup2 mount")

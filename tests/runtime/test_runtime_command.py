@@ -31,18 +31,18 @@ def _bundle(node: RuntimeNode, folder: Path, config: dict[str, Any]) -> str:
 
 
 def test_run_in_the_foreground(node: RuntimeNode, tmp_path: Path) -> None:
-    """`run` gives the program the caller's streams, ends with its code, and leaves nothing."""
+    """`run` uses the caller's streams, returns the program's exit code and cleans up."""
     bundle = _bundle(node, tmp_path / "b", default_config(args=["sh", "-c", "echo hello; echo oops >&2; exit 7"]))
     result = _command(node, "run", "--bundle", bundle, "fg")
     assert (result.returncode, result.stdout, result.stderr) == (7, "hello\n", "oops\n")
     assert json.loads(_command(node, "list", "--format", "json").stdout) == []
 
 
-def test_oci_life(node: RuntimeNode, tmp_path: Path) -> None:
-    """create, start, state, exec, kill, delete do what the OCI specification says."""
+def test_oci_life_cycle(node: RuntimeNode, tmp_path: Path) -> None:
+    """The create, start, state, exec, kill and delete commands follow the OCI specification."""
     bundle = _bundle(node, tmp_path / "b", default_config(args=["sleep", "100"]))
     pid_file = tmp_path / "pid"
-    # A container holds the streams of its creator: with pipes, `communicate` would wait for its end.
+    # The container inherits these streams. With pipes, `communicate` would block until it exits.
     create = [sys.executable, "-m", "orch_runtime.command", "--root", str(node.root), "create", "-b", bundle]
     nowhere = subprocess.DEVNULL
     done = subprocess.run(
@@ -63,8 +63,8 @@ def test_oci_life(node: RuntimeNode, tmp_path: Path) -> None:
     assert "no container 'oci'" in gone.stderr
 
 
-def test_errors_for_people(node: RuntimeNode, tmp_path: Path) -> None:
-    """A missing bundle, an unsupported key and a runtime that is not running each give one clear line."""
+def test_error_messages(node: RuntimeNode, tmp_path: Path) -> None:
+    """A missing bundle, an unsupported key and a stopped runtime each produce a clear one-line error."""
     missing = _command(node, "run", "-b", str(tmp_path / "none"), "x")
     assert missing.returncode == 1
     assert "config.json" in missing.stderr

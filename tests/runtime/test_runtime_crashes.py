@@ -1,4 +1,4 @@
-"""kill -9 of the runtime's own processes, at any moment."""
+"""Recovery after the runtime's processes are killed at arbitrary points."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SEED = int(os.environ.get("ORCH_TEST_SEED", "1"))
 
 
 def _persistently_run(node: RuntimeNode, plans: list[Plan]) -> None:
-    """Ask for each container until it is there, as an agent does: reconnect and repeat."""
+    """Runs each container, reconnecting and retrying as the agent does."""
     waiting = {plan["id"]: plan for plan in plans}
     deadline = time.monotonic() + 30
     while waiting:
@@ -41,7 +41,7 @@ def _persistently_run(node: RuntimeNode, plans: list[Plan]) -> None:
 
 
 def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode) -> None:
-    """Six kill -9 of the supervisor lose no container, no exit code and no line of output, and double nothing."""
+    """Six supervisor crashes lose no container, exit code or output, and no container runs twice."""
     node = own_node
     choose = random.Random(SEED)
     expected: dict[str, int] = {}
@@ -89,7 +89,7 @@ def _children(pid: int) -> list[int]:
 
 
 def _supervisor_of(keeper: int) -> int:
-    """The supervisor, answering or not; 0 if there is none at the moment."""
+    """Returns the supervisor's PID even if it is unresponsive, or 0 if there is none."""
     for pid in _children(keeper):
         try:
             if b"orch_runtime.supervisor.main" in Path(f"/proc/{pid}/cmdline").read_bytes():
@@ -100,7 +100,7 @@ def _supervisor_of(keeper: int) -> int:
 
 
 def _kill(pid: int) -> None:
-    """Kill -9 what may have gone; 0 is nobody, and would be ourselves for the kernel."""
+    """Kills a process if it exists. Ignores PID 0, which would kill our own process group."""
     if pid > 0:
         with suppress(ProcessLookupError):
             os.kill(pid, 9)
@@ -108,9 +108,10 @@ def _kill(pid: int) -> None:
 
 @pytest.mark.parametrize("rounds", [2, pytest.param(100, marks=pytest.mark.long)])
 def test_keeper_and_supervisor_killed_in_each_others_restarts(own_node: RuntimeNode, rounds: int) -> None:
-    """Whichever dies while the other is coming up: it works again, each container runs once, no exit code is wrong.
+    """The runtime recovers if either process dies while the other is starting.
 
-    What a container wrote and its code may be lost, which is said, only if it ended while neither was there.
+    Each container runs once and no exit code is wrong. Output and exit codes may be lost only if a container exits
+    while both are down, and the loss is reported.
     """
     node = own_node
     choose = random.Random(SEED)
@@ -137,7 +138,7 @@ def test_keeper_and_supervisor_killed_in_each_others_restarts(own_node: RuntimeN
 
 
 def test_created_container_survives_the_supervisor(own_node: RuntimeNode) -> None:
-    """A created container waits through a kill of the supervisor, and starts after it."""
+    """A created container survives a supervisor crash and can be started afterwards."""
     plan = own_node.plan(["sh", "-c", "echo started; exit 6"])
     with own_node.client() as client:
         client.create(plan)
@@ -149,8 +150,8 @@ def test_created_container_survives_the_supervisor(own_node: RuntimeNode) -> Non
     assert own_node.output(plan["id"]) == "started\n"
 
 
-def test_exit_while_the_supervisor_is_away(own_node: RuntimeNode) -> None:
-    """What a container wrote, and its exit code, while no supervisor ran are there afterwards."""
+def test_exit_while_the_supervisor_is_down(own_node: RuntimeNode) -> None:
+    """Output and exit codes are preserved while no supervisor is running."""
     plan = own_node.plan(["sh", "-c", "trap 'echo last words; exit 21' USR1; echo ready; while :; do sleep 0.01; done"])
     with own_node.client() as client:
         pid = client.run(plan).pid
@@ -163,7 +164,7 @@ def test_exit_while_the_supervisor_is_away(own_node: RuntimeNode) -> None:
 
 
 def test_keeper_killed(own_node: RuntimeNode) -> None:
-    """A kill -9 of the keeper ends no container; a new keeper takes them over, with their output, and can end them."""
+    """Killing the keeper stops no container. A new keeper adopts them with their output and can stop them."""
     script = "trap 'echo bye; exit 33' USR1; i=0; while :; do i=$((i+1)); echo $i; sleep 0.02; done"
     plan = own_node.plan(["sh", "-c", script])
     with own_node.client() as client:
@@ -178,14 +179,14 @@ def test_keeper_killed(own_node: RuntimeNode) -> None:
         assert client.exec(plan["id"], ["echo", "in"]).output == "in\n"
         os.kill(pid, 10)
         state = own_node.wait_exit(client, plan["id"])
-        # Linux 6.15 tells the code of a process that is not a child; before, it is unknown and said to be.
+        # Linux 6.15 provides the exit code of a non-child process. On older kernels it is reported as unknown.
         assert state.exit_code == 33 if state.exit_known else state.exit_code == 137
     numbers = own_node.output(plan["id"]).split()[:-1]
     assert numbers == [str(number + 1) for number in range(len(numbers))]
 
 
-def test_exit_while_the_keeper_is_away(own_node: RuntimeNode) -> None:
-    """Nobody but the kernel sees the end of a container while there is no keeper: Linux 6.15 tells its code later."""
+def test_exit_while_the_keeper_is_down(own_node: RuntimeNode) -> None:
+    """On Linux 6.15, the exit code is recovered if a container exits while no keeper is running."""
     plans = [
         own_node.plan(["sh", "-c", f"trap 'exit {code}' USR1; echo ready; while :; do sleep 0.01; done"])
         for code in (41, 42)
@@ -214,8 +215,8 @@ def _kernel_tells_exits() -> bool:
     return tuple(int(part) for part in os.uname().release.split(".")[:2]) >= (6, 15)
 
 
-def test_second_keeper_leaves(own_node: RuntimeNode) -> None:
-    """A second start for the same folder changes nothing."""
+def test_second_keeper_exits(own_node: RuntimeNode) -> None:
+    """Starting a second keeper for the same directory has no effect."""
     before = own_node.pids()
     ensure_keeper(str(own_node.root), own_node.cgroup_parent)
     assert own_node.pids() == before
@@ -230,8 +231,8 @@ def test_shutdown_is_refused_while_containers_run(own_node: RuntimeNode) -> None
         assert client.list()[0].status == "running"
 
 
-def test_wards_and_their_descriptors(own_node: RuntimeNode, tmp_path: Path) -> None:
-    """An extra ward is started again when it dies, and gets back the descriptors it stored."""
+def test_managed_process_restarts_with_its_descriptors(own_node: RuntimeNode, tmp_path: Path) -> None:
+    """A managed process is restarted when it dies and receives the descriptors that it stored."""
     own_node.stop()
     program = (
         "import os, sys, time; from orch_kernel.fdstore import FdStore; s = FdStore.from_environment()\n"
@@ -251,7 +252,7 @@ def test_wards_and_their_descriptors(own_node: RuntimeNode, tmp_path: Path) -> N
 
 
 def test_burst(own_node: RuntimeNode) -> None:
-    """Sixty containers asked for at once, on one connection, all start, and all can be deleted at once."""
+    """Sixty containers can be started concurrently on one connection, and deleted concurrently."""
     with own_node.client() as client:
         plans = [own_node.plan(["sleep", "1000"]) for _ in range(60)]
         for seq in [client.send("run", plan=plan) for plan in plans]:
@@ -267,7 +268,7 @@ def _ids(client: RuntimeClient) -> list[str]:
 
 
 def test_interpreter_cannot_be_overwritten(busybox_rootfs: Path, tmp_path: Path) -> None:
-    """A handle on the program file of a process of ours opens nothing for writing, even once nobody runs it."""
+    """A descriptor for the runtime's executable cannot be reopened for writing, even after the process exits."""
     program = tmp_path / "program"
     shutil.copy(BUSYBOX, program)
     sealed = sealed_program(str(program))

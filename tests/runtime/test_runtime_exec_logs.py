@@ -23,7 +23,7 @@ def sleeper(node: RuntimeNode, client: RuntimeClient) -> Plan:
 
 
 def test_exec_result(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
-    """A command's output (both streams), exit code and signal come back; it sees the container's processes."""
+    """Exec returns both output streams and the exit status, and the command sees the container's processes."""
     result = client.exec(sleeper["id"], ["sh", "-c", "ps; echo err >&2; exit 4"])
     assert (result.exit_code, result.timed_out, result.truncated) == (4, False, False)
     assert "sleep 100" in result.output
@@ -33,7 +33,7 @@ def test_exec_result(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) ->
 
 
 def test_exec_confinement(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
-    """A command has the container's namespaces, group and confinement, and no descriptor of ours."""
+    """A command shares the container's namespaces, cgroup and confinement, and inherits no runtime descriptors."""
     script = "for n in pid mnt uts ipc cgroup net; do readlink /proc/self/ns/$n; readlink /proc/1/ns/$n; done"
     names = client.exec(sleeper["id"], ["sh", "-c", script]).output.split()
     assert names[0::2] == names[1::2]
@@ -46,7 +46,7 @@ def test_exec_confinement(node: RuntimeNode, client: RuntimeClient, sleeper: Pla
 
 
 def test_exec_options(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
-    """User, folder and environment of a command can be given; the container's environment is underneath."""
+    """A command can override the user and working directory and extend the container's environment."""
     result = client.exec(sleeper["id"], ["sh", "-c", "id -u; pwd; echo $A $HOME"], user="web", cwd="/tmp", env=["A=1"])
     assert result.output.split() == ["1000", "/tmp", "1", "/home/web"]
     assert client.exec(sleeper["id"], ["nope"]).exit_code == 127
@@ -64,7 +64,7 @@ def test_exec_options(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -
 
 
 def test_exec_timeout_and_limit(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
-    """A command that takes too long is killed with its children; output beyond the limit is cut and said to be."""
+    """A command that times out is killed with its children. Excess output is truncated and flagged."""
     result = client.exec(sleeper["id"], ["sh", "-c", "echo begun; sleep 50; true"], timeout_ms=200)
     assert (result.timed_out, result.exit_code, result.output) == (True, 137, "begun\n")
     wait_for(lambda: "sleep 50" not in client.exec(sleeper["id"], ["ps"]).output, "death of the child")
@@ -76,7 +76,7 @@ def test_exec_timeout_and_limit(node: RuntimeNode, client: RuntimeClient, sleepe
 
 
 def test_many_execs_at_once(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
-    """Commands run side by side, each with its own answer."""
+    """Commands run concurrently and each gets its own response."""
     wanted = {client.send("exec", id=sleeper["id"], args=["sh", "-c", f"sleep 0.1; exit {n}"]): n for n in range(20)}
     assert {seq: client.wait(seq)["exit_code"] for seq in wanted} == wanted
     client.delete(sleeper["id"], force=True)
@@ -93,7 +93,7 @@ def test_exec_needs_a_running_container(node: RuntimeNode, client: RuntimeClient
 
 
 def test_log_format(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Each line is one JSON record of Docker's json-file format; an unfinished last line is there too."""
+    """Each line, including an unterminated last one, is a record in Docker's json-file format."""
     plan = node.plan(["sh", "-c", "echo one; echo two >&2; printf 'd\\303\\251j\\303\\240 \"quoted\"'"])
     client.run(plan)
     node.wait_exit(client, plan["id"])
@@ -134,7 +134,7 @@ def test_rotation(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_unwritable_log_never_blocks(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Output that cannot be written is dropped and counted; the program goes on."""
+    """Output that cannot be written is dropped and counted, and the program keeps running."""
     plan = node.plan(["seq", "1", "50000"], log=LogOptions("/dev/full-of-nothing/x.log"))
     client.run(plan)
     state = node.wait_exit(client, plan["id"])

@@ -1,4 +1,4 @@
-"""Commands inside containers on streams of their own: pipes, or a terminal."""
+"""Exec commands that stream through pipes or a terminal."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def sleeper(node: RuntimeNode, client: RuntimeClient) -> Iterator[Plan]:
 
 
 def read_until(fd: int, wanted: bytes, limit_s: float = 10.0) -> bytes:
-    """Read until `wanted` has come; fails with what came instead."""
+    """Reads until `wanted` appears, or fails with the output so far."""
     deadline = time.monotonic() + limit_s
     got = b""
     while wanted not in got:
@@ -42,7 +42,7 @@ def read_until(fd: int, wanted: bytes, limit_s: float = 10.0) -> bytes:
 
 
 class Terminal:
-    """A command on a terminal, and our end of it."""
+    """A command on a terminal, and the terminal's master."""
 
     def __init__(self, client: RuntimeClient, container_id: str, args: list[str], **fields: object) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -59,8 +59,8 @@ class Terminal:
         os.close(self.fd)
 
 
-def test_streams_of_its_own(client: RuntimeClient, sleeper: Plan) -> None:
-    """A command reads what is sent, sees its end, and keeps output and errors apart; its exit code is the answer."""
+def test_pipes(client: RuntimeClient, sleeper: Plan) -> None:
+    """A command reads its input to end of file, has separate stdout and stderr, and returns its exit code."""
     stdin_reader, stdin = os.pipe()
     stdout, stdout_writer = os.pipe()
     stderr, stderr_writer = os.pipe()
@@ -80,7 +80,7 @@ def test_streams_of_its_own(client: RuntimeClient, sleeper: Plan) -> None:
 
 
 def test_terminal(client: RuntimeClient, sleeper: Plan) -> None:
-    """A command on a terminal of the container's own sees its size, changes of it, and Ctrl-C."""
+    """A command on a terminal sees the window size, resizes and Ctrl-C."""
     terminal = Terminal(client, sleeper["id"], ["sh"], rows=33, columns=99, env=["PS1=ready: "])
     read_until(terminal.fd, b"ready: ")
     os.write(terminal.fd, b"readlink /proc/self/fd/0; echo $((1+1))\n")
@@ -98,7 +98,7 @@ def test_terminal(client: RuntimeClient, sleeper: Plan) -> None:
 
 
 def test_terminal_belongs_to_the_user(client: RuntimeClient, sleeper: Plan) -> None:
-    """A user who is not root owns the terminal that its command has."""
+    """A non-root user owns the command's terminal."""
     terminal = Terminal(client, sleeper["id"], ["sh", "-c", "stat -c %U /proc/self/fd/0 -L; id -un"], user="web")
     assert read_until(terminal.fd, b"web\r\nweb\r\n")
     assert client.wait(terminal.seq)["exit_code"] == 0
@@ -106,7 +106,7 @@ def test_terminal_belongs_to_the_user(client: RuntimeClient, sleeper: Plan) -> N
 
 
 def test_signal_reaches_the_command(client: RuntimeClient, sleeper: Plan) -> None:
-    """A signal goes to a command by the number of its request, and to what it has started."""
+    """A signal addressed by request number reaches the command and its children."""
     terminal = Terminal(client, sleeper["id"], ["sleep", "60"])
     client.call("exec-signal", exec=terminal.seq, signal=15)
     assert client.wait(terminal.seq)["exit_code"] == 128 + 15
@@ -115,8 +115,8 @@ def test_signal_reaches_the_command(client: RuntimeClient, sleeper: Plan) -> Non
     terminal.close()
 
 
-def test_command_ends_with_its_connection(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
-    """A command whose caller goes away is hung up, and killed when it does not listen."""
+def test_command_stops_when_its_client_disconnects(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
+    """When its client disconnects, a command gets SIGHUP and then SIGKILL if it ignores that."""
     other = node.client()
     terminal = Terminal(other, sleeper["id"], ["sh", "-c", "trap '' HUP; echo there; sleep 77; true"])
     read_until(terminal.fd, b"there")
@@ -125,8 +125,8 @@ def test_command_ends_with_its_connection(node: RuntimeNode, client: RuntimeClie
     terminal.close()
 
 
-def test_start_and_failure_are_told(client: RuntimeClient, sleeper: Plan) -> None:
-    """A program that cannot be executed answers with the shell's code and the reason, also on a terminal."""
+def test_start_and_failure_are_reported(client: RuntimeClient, sleeper: Plan) -> None:
+    """A program that cannot be executed returns the shell's exit code and a reason, also on a terminal."""
     terminal = Terminal(client, sleeper["id"], ["nope"])
     answer = client.wait(terminal.seq)
     assert answer["exit_code"] == 127
@@ -135,7 +135,7 @@ def test_start_and_failure_are_told(client: RuntimeClient, sleeper: Plan) -> Non
 
 
 def test_wrong_descriptors(client: RuntimeClient, sleeper: Plan) -> None:
-    """Another number of descriptors than three, or one for a terminal, is refused."""
+    """Exec requires exactly three descriptors, or one for a terminal."""
     with pytest.raises(InvalidConfig):
         client.wait(client.send("exec", descriptors=[0], id=sleeper["id"], args=["true"]))
     with pytest.raises(InvalidConfig):
@@ -143,19 +143,19 @@ def test_wrong_descriptors(client: RuntimeClient, sleeper: Plan) -> None:
 
 
 def test_processes(client: RuntimeClient, sleeper: Plan) -> None:
-    """The processes of a container are told by the pids that the node sees."""
+    """A container's processes are listed by their host PIDs."""
     pids = client.call("processes", id=sleeper["id"])["pids"]
     assert pids == [client.state(sleeper["id"]).pid]
 
 
 def commands(client: RuntimeClient, container_id: str) -> str:
-    """What runs in a container."""
+    """Returns the commands that are running in a container."""
     return client.exec(container_id, ["ps"]).output
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_left_alone(own_node: RuntimeNode, *, terminal: bool) -> None:
-    """A command that was left alone outlives its caller and a kill of the supervisor; one that was not ends with it."""
+def test_detached_command_survives(own_node: RuntimeNode, *, terminal: bool) -> None:
+    """A detached command survives its client and a supervisor crash. An attached one does not."""
     plan = own_node.plan(["sleep", "100"])
     script = "while [ ! -e /tmp/go ]; do head -c 100000 /dev/zero; sleep 0.01; done; touch /tmp/gone"
     with own_node.client() as client, own_node.client() as caller:
@@ -188,8 +188,8 @@ def test_left_alone(own_node: RuntimeNode, *, terminal: bool) -> None:
         other.close()
 
 
-def test_limit_of_time_outlives_the_supervisor(own_node: RuntimeNode) -> None:
-    """The time that a command may run for is kept when it is left alone and the supervisor is killed."""
+def test_timeout_survives_supervisor_crash(own_node: RuntimeNode) -> None:
+    """A detached command's timeout is still enforced after a supervisor crash."""
     plan = own_node.plan(["sleep", "100"])
     with own_node.client() as client:
         client.run(plan)

@@ -1,4 +1,4 @@
-"""A node that has run out of something: disk, open files. What ran goes on, and every exit is told in the end."""
+"""When disk space or file descriptors run out, containers keep running and every exit is eventually reported."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 @pytest.fixture
 def small_node(own_node: RuntimeNode) -> Iterator[RuntimeNode]:
-    """A node whose own folder is a file system of 1 MiB."""
+    """A node whose state directory is on a 1 MiB file system."""
     own_node.stop()
     own_node.root.mkdir(exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "small", str(own_node.root)], check=True)
@@ -42,7 +42,7 @@ def _fill(folder: Path) -> Path:
 
 
 def test_exits_on_a_full_disk(small_node: RuntimeNode) -> None:
-    """A container that ends while nothing can be written is told of at once, and its code outlives the supervisor."""
+    """An exit on a full disk is reported immediately, and its code survives a supervisor crash."""
     node = small_node
     plans = {code: node.plan(["sh", "-c", f"while ! test -e /go; do sleep 0.02; done; exit {code}"]) for code in (7, 8)}
     with node.client() as client:
@@ -68,8 +68,8 @@ def _descriptors(pid: int) -> int:
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))
 
 
-def test_no_more_open_files(own_node: RuntimeNode) -> None:
-    """When the supervisor may open no more files, starts are refused with the reason; nothing else suffers or leaks."""
+def test_starts_are_refused_near_the_descriptor_limit(own_node: RuntimeNode) -> None:
+    """Near the descriptor limit, starts are refused with a reason, and nothing else fails or leaks."""
     with own_node.client() as client:
         own_node.run_to_end(client, own_node.plan(["true"]))
         supervisor = own_node.pids()["supervisor"]
@@ -98,8 +98,8 @@ def _run_until_refused(node: RuntimeNode, client: RuntimeClient) -> list[str]:
     raise AssertionError("no start was refused")
 
 
-def test_really_no_more_open_files(own_node: RuntimeNode) -> None:
-    """With no descriptor left at all the supervisor waits: exits and callers come through when there are some again."""
+def test_recovery_from_descriptor_exhaustion(own_node: RuntimeNode) -> None:
+    """With no descriptors left, exits and connections are delayed until some become available."""
     with own_node.client() as client:
         plan = own_node.plan(["sh", "-c", "trap 'exit 6' USR1; echo ready; while :; do sleep 0.02; done"])
         pid = client.run(plan).pid

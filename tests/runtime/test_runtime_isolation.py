@@ -40,7 +40,7 @@ def test_namespaces(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_processes_and_name(node: RuntimeNode, client: RuntimeClient) -> None:
-    """The program is pid 1, sees no process of the host, and has the host name it was given."""
+    """The program is PID 1, sees no process of the host, and has the host name it was given."""
     output = _shell(node, client, "hostname; echo $$; ls -d /proc/[0-9]*")
     assert output.split()[:3] == ["box", "1", "/proc/1"]
     assert len(output.split()) <= 4
@@ -55,17 +55,17 @@ def test_loopback_only(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_host_files_are_out_of_reach(node: RuntimeNode, client: RuntimeClient) -> None:
-    """After the change of root no mount of the host is left, and .. ends at the container's root."""
+    """After pivot_root, no host mount remains and `..` stops at the container's root."""
     output = _shell(node, client, "ls /../../; cat /proc/self/mountinfo")
     assert "home" in output.split()
-    # Mount targets on the left of " - ": none is below the host's own folders.
+    # Mount targets are to the left of " - ". None may be under a host directory.
     targets = {line.split()[4] for line in output.splitlines() if " - " in line}
     assert "/" in targets
     assert not [target for target in targets if target.startswith((str(node.folder), "/work", "/mnt"))]
 
 
 def test_capabilities_and_no_new_privileges(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Root in a container has the twelve default capabilities, none inheritable or ambient, and no way to more."""
+    """Root has only the default capabilities, none inheritable or ambient, and cannot gain more."""
     output = _shell(node, client, "grep -E 'Cap|NoNew' /proc/self/status")
     status = dict(line.split(":\t") for line in output.splitlines())
     # CHOWN DAC_OVERRIDE FOWNER FSETID KILL SETGID SETUID SETPCAP NET_BIND_SERVICE SYS_CHROOT AUDIT_WRITE SETFCAP
@@ -75,7 +75,7 @@ def test_capabilities_and_no_new_privileges(node: RuntimeNode, client: RuntimeCl
 
 
 def test_masked_and_readonly_paths(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Masked files are empty, masked folders too, and /proc/sys, /sys and the cgroup tree cannot be written."""
+    """Masked files and directories are empty, and /proc/sys, /sys and the cgroup tree are read-only."""
     script = """
     cat /proc/keys /proc/timer_list /proc/interrupts; ls /sys/firmware /proc/acpi 2>/dev/null | grep -v :
     for f in /proc/sys/kernel/hostname /proc/sysrq-trigger /sys/kernel/uevent_seqnum /sys/fs/cgroup/pids/pids.max; do
@@ -88,7 +88,7 @@ def test_masked_and_readonly_paths(node: RuntimeNode, client: RuntimeClient) -> 
 
 
 def test_devices(node: RuntimeNode, client: RuntimeClient) -> None:
-    """The usual devices work, and others can be made but not opened."""
+    """The default devices work. Others can be created but not opened."""
     script = """
     echo x > /dev/null && head -c 4 /dev/zero | wc -c && head -c 4 /dev/urandom | wc -c
     ls -l /dev/fd /dev/stdout /dev/ptmx | wc -l
@@ -106,7 +106,7 @@ def test_mknod_needs_device_rules(node: RuntimeNode) -> None:
 
 
 def test_readonly_rootfs(node: RuntimeNode, client: RuntimeClient) -> None:
-    """With a read-only root nothing can be written but to the mounts that allow it."""
+    """With a read-only root, only writable mounts accept writes."""
     output = _shell(
         node,
         client,
@@ -117,7 +117,7 @@ def test_readonly_rootfs(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_binds(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Folders and files can be bound, read-only ones stay so, and their targets are made where missing."""
+    """Directories and files can be bind-mounted, read-only is enforced, and missing targets are created."""
     source = node.folder / "data"
     (source / "sub").mkdir(parents=True)
     (source / "file").write_text("content\n")
@@ -138,7 +138,7 @@ def test_binds(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_symlinked_target_cannot_escape(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A mount target that an image made a symlink to the host is resolved inside the container's root."""
+    """A mount target that is a symlink to a host path resolves inside the container's root."""
     layer = node.folder / "evil"
     outside = node.folder / "outside"
     outside.mkdir()
@@ -161,13 +161,13 @@ def test_symlinked_target_cannot_escape(node: RuntimeNode, client: RuntimeClient
             {"destination": "/data/x", "type": "bind", "source": str(source), "options": ["bind"]},
         ]
 
-    # What the link leads to is missing in the container, and is made there.
+    # The link's target does not exist in the container, so it is created there.
     assert "mark" in _shell(node, client, f"ls {outside}/x", change=escape, lower=[str(layer)])
     assert list(outside.iterdir()) == []
 
 
 def test_proc_must_not_be_a_symlink(node: RuntimeNode, client: RuntimeClient) -> None:
-    """An image whose /proc is a symlink is refused: masked paths would be masked elsewhere."""
+    """An image whose /proc is a symlink is rejected, because masks would miss their targets."""
     layer = node.folder / "proclink"
     (layer / "elsewhere").mkdir(parents=True)
     (layer / "proc").symlink_to("elsewhere")
@@ -175,8 +175,8 @@ def test_proc_must_not_be_a_symlink(node: RuntimeNode, client: RuntimeClient) ->
         client.run(node.plan(["true"], lower=[str(layer)]))
 
 
-def test_a_part_of_a_bind(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Of a source a part may be mounted; links in it lead as if the source were /, so never to files of the host."""
+def test_bind_subpath(node: RuntimeNode, client: RuntimeClient) -> None:
+    """Symlinks in a subpath resolve as if the source were `/`, so they cannot reach other host files."""
     source = node.folder / "shared"
     (source / "deep").mkdir(parents=True)
     (source / "deep/file").write_text("inside")
@@ -196,7 +196,7 @@ def test_a_part_of_a_bind(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_missing_bind_source_is_named(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A bind whose source does not exist fails with its path, and nothing of the container is left."""
+    """A missing bind source is named in the error, and the container is cleaned up."""
 
     def change(config: dict[str, Any]) -> None:
         config["mounts"].append({"destination": "/x", "type": "bind", "source": "/nowhere", "options": ["bind"]})
@@ -208,7 +208,7 @@ def test_missing_bind_source_is_named(node: RuntimeNode, client: RuntimeClient) 
 
 
 def test_missing_network_namespace_is_named(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A network namespace that is not there fails before anything is made."""
+    """A missing network namespace fails the start before anything is created."""
     with pytest.raises(KernelError, match="/run/no-such-netns"):
         client.run(node.plan(["true"], netns_path="/run/no-such-netns"))
 
@@ -236,10 +236,10 @@ def test_many_layers(node: RuntimeNode, client: RuntimeClient) -> None:
     ("name", "gains", "options"),
     [("plain", False, {}), ("init", False, {"init": True}), ("user", False, {"user": "web"}), ("gains", True, {})],
 )
-def test_default_filter_of_system_calls(
+def test_default_seccomp_filter(
     node: RuntimeNode, client: RuntimeClient, name: str, *, gains: bool, options: dict[str, Any]
 ) -> None:
-    """The program, and commands that enter, run under the filter, as whoever and with or without new privileges."""
+    """The filter applies to the program and to exec, for any user, with or without no_new_privs."""
 
     def filtered(config: dict[str, Any]) -> None:
         config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.here())
@@ -259,8 +259,8 @@ def test_default_filter_of_system_calls(
     client.delete(name, force=True)
 
 
-def test_the_hosts_namespaces(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A container may share the host's processes, names, memory and groups; what it left running ends with it."""
+def test_shared_host_namespaces(node: RuntimeNode, client: RuntimeClient) -> None:
+    """A container can share the host's PID, UTS, IPC and cgroup namespaces. Its leftover processes are killed."""
 
     def share(config: dict[str, Any]) -> None:
         config["linux"]["namespaces"] = [
@@ -289,7 +289,7 @@ def _runs(command: bytes) -> bool:
 
 
 def test_groups_by_name(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Further groups are looked up in the container's own /etc/group; an unknown one keeps it from starting."""
+    """Supplementary groups are resolved in the container's /etc/group. An unknown group fails the start."""
     assert node.run_to_end(client, node.plan(["id", "-G"], user="web", groups=["other"]))[1] == "1001 2000 3000\n"
     with pytest.raises(StartFailed, match="'nope' is not in the container's /etc/group"):
         client.run(node.plan(["id", "-G"], groups=["nope"]))

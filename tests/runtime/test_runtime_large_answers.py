@@ -1,4 +1,4 @@
-"""Answers of the supervisor that grow with user data."""
+"""Supervisor responses whose size depends on user data."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from runtime.runtime_node import RuntimeNode
 
 
 def test_containers_with_large_annotations_can_be_listed(own_node: RuntimeNode) -> None:
-    """The agent needs the brief list to start. The full list names the limit, and keeps the connection."""
+    """The brief list, which the agent needs, works. The full list reports the size limit without disconnecting."""
     with own_node.client() as client:
         for _ in range(6):
             plan = own_node.plan(["true"])

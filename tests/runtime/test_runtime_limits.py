@@ -15,7 +15,7 @@ from orch_runtime.protocol import OomEvent
 from runtime.runtime_node import RuntimeNode, wait_for
 
 MIB = 1 << 20
-# Doubles a shell variable until the group has no memory left.
+# Doubles a shell variable until the cgroup runs out of memory.
 EAT = "x=0123456789abcdef; while :; do x=$x$x; done"
 
 
@@ -27,7 +27,7 @@ def _memory(limit_bytes: int) -> Any:
 
 
 def test_out_of_memory_is_reported(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A container killed for want of memory exits with 137 and says so in state and event."""
+    """An OOM-killed container exits with 137, and both its state and its exit event report the OOM kill."""
     client.subscribe()
     plan = node.plan(["sh", "-c", EAT], change=_memory(16 * MIB))
     client.run(plan)
@@ -37,7 +37,7 @@ def test_out_of_memory_is_reported(node: RuntimeNode, client: RuntimeClient) -> 
 
 
 def test_out_of_memory_of_a_child(node: RuntimeNode, client: RuntimeClient) -> None:
-    """When the kernel kills another process than the first, an event tells, and the exit code is the program's own."""
+    """An OOM kill of a child process produces an event and does not change the program's exit code."""
     client.subscribe()
     plan = node.plan(["sh", "-c", f"sh -c '{EAT}'; sleep 0.2; exit 3"], change=_memory(16 * MIB))
     client.run(plan)
@@ -57,7 +57,7 @@ def test_pids_limit(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_cpu_quota_throttles(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A container with a tenth of a processor is throttled when it wants more."""
+    """A container limited to 0.1 CPUs is throttled under load."""
 
     def change(config: dict[str, Any]) -> None:
         config["linux"]["resources"]["cpu"] = {"quota": 5000, "period": 50_000, "shares": 100}
@@ -69,7 +69,7 @@ def test_cpu_quota_throttles(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_stats(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Usage figures are those of the container, and limits are shown."""
+    """Statistics report the container's own usage and limits."""
     plan = node.plan(["sh", "-c", "dd if=/dev/zero of=/dev/shm/f bs=1M count=4; sleep 100"], change=_memory(64 * MIB))
     before = int(time.time() * 1000)
     client.run(plan)
@@ -97,7 +97,7 @@ def test_update(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_pause_and_resume(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A paused container does nothing, refuses commands, goes on after resume, and can be killed while paused."""
+    """A paused container makes no progress and rejects exec. It can be resumed or killed."""
     plan = node.plan(["sh", "-c", "while :; do echo tick; sleep 0.01; done"])
     client.run(plan)
     wait_for(lambda: node.output(plan["id"]), "output")
@@ -122,7 +122,7 @@ def _is_still(node: RuntimeNode, container_id: str) -> bool:
 
 
 def test_a_memory_limit_below_use_is_refused(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A running container keeps its limits when it holds more memory than a new one allows; else all of them change."""
+    """An update changes no limits if memory usage exceeds the new limit, and all of them otherwise."""
     script = "head -c 30m /dev/zero | tail -c 30m | (sleep 100; cat >/dev/null)"
     plan = node.plan(["sh", "-c", script])
     client.run(plan)
@@ -140,7 +140,7 @@ def test_a_memory_limit_below_use_is_refused(node: RuntimeNode, client: RuntimeC
 
 
 def test_processors(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A container runs on the processors it was given, what it starts and `exec` too; an update gives it others."""
+    """The cpuset applies to the program, its children and exec, and can be updated."""
 
     def change(config: dict[str, Any]) -> None:
         config["linux"]["resources"]["cpu"] = {"cpus": "0"}
@@ -160,7 +160,7 @@ def test_processors(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_block_io(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Limits by device are the kernel's; an update sets others in their place. What no scheduler weighs is told."""
+    """Per-device limits are applied and replaced by an update. Unsupported weights produce a warning."""
     disk = next((entry for entry in Path("/sys/block").iterdir() if not entry.name.startswith(("loop", "ram"))), None)
     if disk is None:
         pytest.skip("this machine has no disk")

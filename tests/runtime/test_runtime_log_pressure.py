@@ -1,4 +1,4 @@
-"""Containers go on while their log cannot be written: a full disk drops lines, a supervisor that sleeps delays them."""
+"""Logging under pressure: a full disk drops lines, and a stopped supervisor delays them."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     folder.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "small", str(folder)], check=True)
     yield folder
-    # A container of a test that failed still has its log here.
+    # After a test failure, a container may still have its log open here.
     subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
 def test_a_full_disk_stops_no_container(node: RuntimeNode, client: RuntimeClient, small_disk: Path) -> None:
-    """A container that writes to a log on a full disk ends as it would anyway; the lines that are lost are counted."""
+    """A container that logs to a full disk exits normally, and the dropped lines are counted."""
     path = small_disk / "log"
     plan = node.plan(["seq", "1", "60000"], log=LogOptions(str(path), max_bytes=10 << 20, max_files=2))
     client.run(plan)
@@ -38,8 +38,8 @@ def test_a_full_disk_stops_no_container(node: RuntimeNode, client: RuntimeClient
     client.delete(plan["id"])
 
 
-def test_room_again_means_lines_again(node: RuntimeNode, client: RuntimeClient, small_disk: Path) -> None:
-    """When a full disk has room again, the log goes on with what is written from then on."""
+def test_logging_resumes_when_space_is_freed(node: RuntimeNode, client: RuntimeClient, small_disk: Path) -> None:
+    """Logging resumes once the disk has free space again."""
     filler = small_disk / "filler"
     filler.write_bytes(bytes(256 * 1024))
     path = small_disk / "log"
@@ -54,10 +54,8 @@ def test_room_again_means_lines_again(node: RuntimeNode, client: RuntimeClient, 
     client.delete(plan["id"])
 
 
-def test_a_line_cut_by_a_full_disk_takes_no_other_with_it(
-    node: RuntimeNode, client: RuntimeClient, small_disk: Path
-) -> None:
-    """The line that the disk had no room for the end of is lost alone: the next one after it is whole."""
+def test_truncated_line_does_not_corrupt_the_next(node: RuntimeNode, client: RuntimeClient, small_disk: Path) -> None:
+    """A line that was truncated by a full disk does not corrupt the next one."""
     path = small_disk / "log"
     filler = small_disk / "filler"
     filler.write_bytes(bytes(200 * 1024))
@@ -82,8 +80,8 @@ def test_a_line_cut_by_a_full_disk_takes_no_other_with_it(
     client.delete(plan["id"])
 
 
-def test_a_supervisor_that_sleeps_delays_and_loses_nothing(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A program that writes more than its pipe holds waits while nobody reads, and every line is there in the end."""
+def test_stopped_supervisor_loses_no_output(node: RuntimeNode, client: RuntimeClient) -> None:
+    """A program blocks on a full pipe while the supervisor is stopped, and no line is lost."""
     script = "trap 'go=1' USR1; echo 0; while [ -z \"$go\" ]; do sleep 0.02; done; seq 1 30000"
     plan = node.plan(["sh", "-c", script])
     pid = client.run(plan).pid
@@ -102,6 +100,6 @@ def test_a_supervisor_that_sleeps_delays_and_loses_nothing(node: RuntimeNode, cl
 
 
 def _writer(pid: int) -> int:
-    """The newest child of a process, or itself."""
+    """Returns the newest child of a process, or the process itself."""
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return int(children[-1]) if children else pid

@@ -26,7 +26,7 @@ from runtime.runtime_node import RuntimeNode, first_exit, wait_for
 def test_program_that_cannot_run(
     node: RuntimeNode, client: RuntimeClient, args: list[str], code: int, reason: str
 ) -> None:
-    """A program that cannot be executed fails `run` with the shell's code and the reason, and leaves nothing."""
+    """If the program cannot be executed, `run` fails with the shell's exit code and a reason, and cleans up."""
     with pytest.raises(StartFailed, match=reason) as caught:
         client.run(node.plan(args))
     assert caught.value.exit_code == code
@@ -34,7 +34,7 @@ def test_program_that_cannot_run(
 
 
 def test_exit_codes(node: RuntimeNode, client: RuntimeClient) -> None:
-    """The program's exit code is reported as it is, in the event and in the list."""
+    """The program's exit code appears unchanged in the event and in the list."""
     client.subscribe()
     for code in (0, 1, 42, 255):
         plan = node.plan(["sh", "-c", f"exit {code}"])
@@ -60,7 +60,7 @@ def test_killed_is_137(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_terminated_by_handler_and_by_init(node: RuntimeNode, client: RuntimeClient) -> None:
-    """SIGTERM reaches a program's handler as pid 1; behind `init` it ends a program without one, with 143."""
+    """SIGTERM reaches a handler in PID 1. With `init`, a program without a handler exits with 143."""
     handled = node.plan(["sh", "-c", "trap 'exit 5' TERM; echo ready; while :; do sleep 0.01; done"])
     client.run(handled)
     wait_for(lambda: "ready" in node.output(handled["id"]), "the trap")
@@ -75,7 +75,7 @@ def test_terminated_by_handler_and_by_init(node: RuntimeNode, client: RuntimeCli
 
 
 def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient) -> None:
-    """With `init` the program is not pid 1, orphans are reaped, and the container ends with the program's code."""
+    """With `init`, the program is not PID 1, orphans are reaped and the program's exit code is preserved."""
     script = "echo pid $$; (sleep 0.05 &) ; sleep 0.3; ps | grep -c '[Zz]ombie\\|\\[sleep\\]'; exit 9"
     state, output = node.run_to_end(client, node.plan(["sh", "-c", script], init=True))
     assert state.exit_code == 9
@@ -106,7 +106,7 @@ def test_users(node: RuntimeNode, client: RuntimeClient, user: str, identity: st
 
 
 def test_unknown_user(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A user name that the container does not know is an error that says so."""
+    """An unknown user name produces a clear error."""
     with pytest.raises(StartFailed, match="'nobody-here' is not in the container's /etc/passwd"):
         client.run(node.plan(["true"], user="nobody-here"))
 
@@ -120,8 +120,8 @@ def test_standard_streams_of_a_user(node: RuntimeNode, client: RuntimeClient) ->
     assert node.output(plan["id"], "stderr") == "err\n"
 
 
-def test_environment_folder_umask_and_limits(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Environment, working folder (made if missing), umask and limits are the plan's; nothing of ours leaks in."""
+def test_environment_cwd_umask_and_limits(node: RuntimeNode, client: RuntimeClient) -> None:
+    """The environment, working directory (created if missing), umask and limits come only from the plan."""
 
     def change(config: dict[str, Any]) -> None:
         process = config["process"]
@@ -145,7 +145,7 @@ def test_signals_are_default(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_oversized_rlimit_is_clamped_with_a_warning(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A limit above what this node may give is lowered, and the container says so."""
+    """A limit above the node's hard limit is clamped with a warning."""
     if int(Path("/proc/self/status").read_text().split("CapEff:\t")[1].split()[0], 16) >> 24 & 1:
         pytest.skip("this machine has CAP_SYS_RESOURCE: nothing is clamped")
     limit = {"type": "RLIMIT_NOFILE", "soft": 1 << 30, "hard": 1 << 30}
@@ -156,7 +156,7 @@ def test_oversized_rlimit_is_clamped_with_a_warning(node: RuntimeNode, client: R
 
 
 def test_create_then_start(node: RuntimeNode, client: RuntimeClient) -> None:
-    """A created container has its process but has not executed; start executes it."""
+    """A created container has a process, but its program runs only after start."""
     plan = node.plan(["echo", "hello"])
     created = client.create(plan)
     assert created.status == "created"
@@ -180,7 +180,7 @@ def test_create_then_delete(node: RuntimeNode, client: RuntimeClient) -> None:
 
 
 def test_requests_are_idempotent(node: RuntimeNode, client: RuntimeClient) -> None:
-    """The same run twice is one container; another plan under the id is refused."""
+    """Repeating a run returns the same container. A different plan with the same ID is rejected."""
     plan = node.plan(["sleep", "100"], container_id="twice")
     first = client.run(plan)
     assert client.run(plan).pid == first.pid
@@ -206,8 +206,8 @@ def test_given_descriptors(node: RuntimeNode, client: RuntimeClient) -> None:
     client.delete(plan["id"])
 
 
-def test_kill_everyone(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Kill with all signals every process of the container, grandchildren included."""
+def test_kill_all(node: RuntimeNode, client: RuntimeClient) -> None:
+    """Kill with `all` signals every process in the container, including grandchildren."""
     plan = node.plan(["sh", "-c", "sleep 100 & sleep 100 & trap : TERM; echo ready; wait; wait; exit 3"])
     client.run(plan)
     wait_for(lambda: "ready" in node.output(plan["id"]), "start")

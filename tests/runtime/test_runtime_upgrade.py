@@ -1,4 +1,4 @@
-"""A new supervisor adopts what an older one left running, whatever the form of its files."""
+"""A new supervisor adopts containers from older versions, in every state file format."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SCRIPT = "trap 'echo last; exit 23' USR1; echo first; while :; do sleep 0.02; do
 
 
 def _in_the_form_of(recorded: Any, live: Any) -> Any:
-    """What is there now, with the keys that were there then, and no others; what has gone since is as recorded."""
+    """Converts current state to an old format's keys, using the recorded values for keys that no longer exist."""
     if isinstance(recorded, dict) and isinstance(live, dict):
         return {key: _in_the_form_of(value, live.get(key, value)) for key, value in recorded.items()}
     return live
@@ -27,7 +27,7 @@ def _in_the_form_of(recorded: Any, live: Any) -> Any:
 
 @pytest.mark.parametrize("version", range(STATE_VERSION + 1))
 def test_states_of_older_supervisors_are_adopted(own_node: RuntimeNode, version: int) -> None:
-    """A container whose state is in an older form goes on: its output, commands in it, its exit code."""
+    """Logging, exec and exit codes keep working for a container whose state has an older format."""
     recorded = json.loads((STATES / f"state-{version}.json").read_text())
     plan = own_node.plan(["sh", "-c", SCRIPT])
     with own_node.client() as client:
@@ -49,7 +49,7 @@ def test_states_of_older_supervisors_are_adopted(own_node: RuntimeNode, version:
 
 
 def test_an_upgrade_replaces_the_supervisor(own_node: RuntimeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever starts the node with newer code gets a supervisor that runs it; containers do not notice."""
+    """Starting the node with newer code replaces the supervisor without affecting containers."""
     plan = own_node.plan(["sh", "-c", SCRIPT])
     with own_node.client() as client:
         pid = client.run(plan).pid

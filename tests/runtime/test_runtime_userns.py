@@ -26,7 +26,7 @@ def plan(node: RuntimeNode, script: str, source: Path, *options: str, user: str 
 
 
 def test_root_owns_only_idmapped_mounts(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
-    """A folder of the host's root that leaks into the container is useless; an idmapped one keeps ids on disk."""
+    """A leaked directory owned by the host's root is inaccessible. An idmapped mount preserves IDs on disk."""
     script = "touch /mnt/file && chown 7:8 /mnt/file"
     assert "Permission denied" in node.run_to_end(client, plan(node, script, tmp_path))[1]
     assert node.run_to_end(client, plan(node, script, tmp_path, "ridmap"))[1] == ""

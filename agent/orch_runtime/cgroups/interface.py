@@ -115,7 +115,7 @@ class CgroupBackend(ABC):
     def create(self, name: str) -> None:
         """Creates a cgroup if it does not exist."""
 
-    def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only a back end without groups needs it
+    def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only NoCgroups overrides this
         """Records the container's init process."""
 
     def folder(self, controller: str, name: str) -> str:  # noqa: ARG002

@@ -89,7 +89,7 @@ class CgroupV1(CgroupBackend):
         return [*paths, own] if self._cpuset and own not in paths and os.path.exists(own) else paths
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Return one mount per hierarchy."""
+        """Returns one mount per hierarchy."""
         return list(self._mounts.items())
 
     def _set_memory(self, name: str, limits: LimitsPlan, warnings: list[str]) -> None:
@@ -191,7 +191,7 @@ class CgroupV1(CgroupBackend):
             self.freeze(name, frozen=False)
 
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Write freezer.state; freezing may take a few ms to complete."""
+        """Writes freezer.state; freezing may take a few ms to complete."""
         freezer = self._path("freezer", name)
         if not freezer:
             raise KernelError("freeze", errno.ENOTSUP, "the freezer controller is not mounted")
@@ -207,7 +207,7 @@ class CgroupV1(CgroupBackend):
         return read_table(f"{folder}/memory.oom_control").get("oom_kill", 0) if folder else 0
 
     def watch_oom(self, name: str) -> int:
-        """Register an eventfd on memory.oom_control."""
+        """Registers an eventfd on memory.oom_control."""
         folder = self._path("memory", name)
         if not folder:
             return -1
@@ -226,7 +226,7 @@ class CgroupV1(CgroupBackend):
         return event
 
     def stats(self, name: str) -> dict[str, int]:
-        """Read usage from every hierarchy."""
+        """Reads usage from every hierarchy."""
         result: dict[str, int] = {}
         cpuacct, cpu, pids = (self._path(controller, name) for controller in ("cpuacct", "cpu", "pids"))
         if cpuacct:
@@ -267,7 +267,7 @@ class CgroupV1(CgroupBackend):
         }
 
     def memory_held(self, name: str) -> int:
-        """Read memory.usage_in_bytes and memory.stat."""
+        """Reads memory.usage_in_bytes and memory.stat."""
         folder = self._path("memory", name)
         table = read_table(f"{folder}/memory.stat") if folder else {}
         files = table.get("total_active_file", 0) + table.get("total_inactive_file", 0)
@@ -281,7 +281,7 @@ class CgroupV1(CgroupBackend):
         return done
 
     def names(self) -> list[str]:
-        """Return names found in any hierarchy."""
+        """Returns names found in any hierarchy."""
         return list(dict.fromkeys(name for folder in self._folders for name in list_groups(folder)))
 
     def remove_parent(self) -> bool:

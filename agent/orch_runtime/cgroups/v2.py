@@ -26,12 +26,12 @@ _CONTROLLERS = ("memory", "cpu", "pids", "io", "cpuset")
 
 
 def weight_of_shares(shares: int) -> int:
-    """Convert cpu.shares (2 to 262144; 0: the default) to cpu.weight (1 to 10000) by the OCI formula."""
+    """Converts cpu.shares (2 to 262144; 0: the default) to cpu.weight (1 to 10000) by the OCI formula."""
     return 100 if shares == 0 else 1 + ((shares - 2) * 9999) // 262142
 
 
 def io_weight(weight: int) -> int:
-    """Convert blkio.weight (10 to 1000; 0: the default) to io.weight (1 to 10000)."""
+    """Converts blkio.weight (10 to 1000; 0: the default) to io.weight (1 to 10000)."""
     return 100 if weight == 0 else 1 + (weight - 10) * 9999 // 990
 
 
@@ -94,7 +94,7 @@ class CgroupV2(CgroupBackend):
         return [f"{self._folder}/{name}"]
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Return the one cgroup2 mount."""
+        """Returns the one cgroup2 mount."""
         return [("", "cgroup2")]
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
@@ -176,11 +176,11 @@ class CgroupV2(CgroupBackend):
         write_file(f"{self._folder}/{name}/cgroup.kill", "1")
 
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Write cgroup.freeze."""
+        """Writes cgroup.freeze."""
         write_file(f"{self._folder}/{name}/cgroup.freeze", "1" if frozen else "0")
 
     def oom_kills(self, name: str) -> int:
-        """Read memory.events."""
+        """Reads memory.events."""
         return read_table(f"{self._folder}/{name}/memory.events").get("oom_kill", 0)
 
     def watch_oom(self, name: str) -> int:
@@ -238,7 +238,7 @@ class CgroupV2(CgroupBackend):
         return result
 
     def memory_held(self, name: str) -> int:
-        """Read memory.current and memory.stat."""
+        """Reads memory.current and memory.stat."""
         folder = f"{self._folder}/{name}"
         table = read_table(f"{folder}/memory.stat")
         return max(

@@ -1,1 +1,1 @@
-"""What runs between clone3 and execve: straight-line code in a process that Python does not know it forked."""
+"""Code that runs between clone3 and execve. It must stay simple, because Python's fork handlers have not run."""

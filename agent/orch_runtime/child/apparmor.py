@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 
 from orch_kernel import KernelError, mounts
-from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import SetupFailed
 
 
 def request_profile(name: str | None) -> None:
-    """Confine the next program that this process or a fork of it executes. Call this while /proc is the host's.
+    """Confines the next program that this process or a fork of it executes. Call this while /proc is the host's.
 
     Raises:
-        SetupFailed: the kernel has no AppArmor, or no such profile.
+        SetupFailed: The kernel has no AppArmor, or no such profile.
     """
     if not name:
         return

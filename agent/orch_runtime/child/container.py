@@ -1,11 +1,11 @@
-"""The life of a container's first process from clone3 to execve.
+"""A supervised container's init process, from clone3 to execve.
 
-It talks with the supervisor over one SOCK_SEQPACKET pair. Up: `P` prepared, `R` ready (with warnings, and our end of
-its terminal if it has one), `X` about to execute, `E` failed. Down: the plan (marshal) with descriptors, then `S`
-start. The descriptor closes on execve: its end after `X` means that the program runs.
+It communicates with the supervisor over a SOCK_SEQPACKET pair. It sends `P` (prepared), `R` (ready, with warnings and
+the terminal master, if any), `X` (about to execute) or `E` (failed). It receives the marshalled plan with descriptors,
+and then `S` (start). The socket is close-on-exec, so end of file after `X` means that the program is running.
 
-If the supervisor dies, the end of the channel is seen here. Whether the container exists is then decided by its state
-file alone: committed as running, the child goes on by itself; otherwise it was never promised to anyone, and ends.
+If the supervisor dies, the state file decides what happens. A container that was committed as running starts on its
+own. Otherwise the child exits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import socket
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, rootfs, stage, terminal, userns
-from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.init import run_init
 from orch_runtime.child.steps import (
     join_cgroups,
@@ -30,6 +29,7 @@ from orch_runtime.child.steps import (
     set_oom_score,
     set_sysctls,
 )
+from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ START_ERROR_FILE = "start-error"
 
 
 class PreparedChild:
-    """What the child has made before it knows its container, and what it inherited for that."""
+    """The state that a child inherits or sets up before it receives its plan."""
 
     def __init__(self, channel: socket.socket, host_mounts_fd: int, base: str, last_capability: int) -> None:
         self.channel = channel
@@ -56,9 +56,10 @@ class PreparedChild:
         self._hidden: socket.socket | None = None
 
     def hide_host_folders(self) -> None:
-        """Close the folders outside of the container: execve would find a program through /proc/self/fd/N.
+        """Closes host directories, through which execve could otherwise reach a program via /proc/self/fd/N.
 
-        The state folder waits in a socket's queue, where no path reaches it, in case a failure must be recorded.
+        The state directory is still needed to record a failure. It is parked in a socket's queue, where no path can
+        reach it.
         """
         sender, self._hidden = socket.socketpair()
         with sender:
@@ -69,7 +70,7 @@ class PreparedChild:
             os.close(self.sysctl_fd)
 
     def state_folder(self) -> int:
-        """Return the state folder, or -1. The process must not execute a program afterwards."""
+        """Returns the state folder, or -1. The process must not execute a program afterwards."""
         if self._hidden is None:
             return self.directory_fd
         return next(iter(socket.recv_fds(self._hidden, 1, 1)[1]), -1)
@@ -83,7 +84,7 @@ def run_container_child(
     *,
     own_cgroup: bool,
 ) -> None:
-    """Prepare, wait for the plan, become the container. Never returns."""
+    """Prepares the child, waits for a plan and executes the container's program. Never returns."""
     exit_code = 126
     try:
         channel = prepared.channel
@@ -116,7 +117,7 @@ def _report(prepared: PreparedChild, exit_code: int, message: str) -> None:
     try:
         prepared.channel.send(FAILED + document)
     except OSError:
-        # The supervisor is gone; the next one finds the reason beside the state file.
+        # The supervisor has died. Leave the report next to the state file for its successor.
         if (directory_fd := prepared.state_folder()) >= 0:
             try:
                 fd = os.open(START_ERROR_FILE, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600, dir_fd=directory_fd)
@@ -126,14 +127,17 @@ def _report(prepared: PreparedChild, exit_code: int, message: str) -> None:
 
 
 def _receive_plan(channel: socket.socket) -> tuple[Plan, list[int]]:
-    """Wait for the plan; returns it with [state folder, stdin, stdout, stderr, netns, userns, idmap] (-1: none)."""
+    """Waits for the plan and returns it with its descriptors.
+
+    These are the state directory, stdin, stdout, stderr, netns, userns and idmap, with -1 for any that are absent.
+    """
     data = b""
     for _ in range(2):
         try:
             data, ancillary, _, _ = channel.recvmsg(MAX_PLAN_BYTES, 256, socket.MSG_CMSG_CLOEXEC)
             break
         except ConnectionResetError:
-            # The supervisor died with something of ours unread. That is told once; what it sent before comes after.
+            # The supervisor died with unread data. The kernel reports this once, ahead of the queued messages.
             continue
     if not data:
         os._exit(0)
@@ -155,14 +159,14 @@ def _enter_network(prepared: PreparedChild, plan: Plan, netns_fd: int) -> None:
 
 
 def _enter_root(prepared: PreparedChild, plan: Plan, idmap_fd: int) -> None:
-    """Open the sources among the host's mounts, then assemble the container's root and change into it."""
+    """Opens mount sources in the host's mount namespace, then assembles the container's root and switches to it."""
     ids = plan["process"].get("userns")
     trees = rootfs.open_bind_sources(plan)
     if ids:
         root_tree = userns.open_mapped_rootfs(plan["rootfs"], prepared.base, ids, idmap_fd)
     else:
         root_tree = rootfs.open_rootfs(plan["rootfs"], prepared.base)
-    kernel.setns(prepared.own_mounts_fd, kernel.CLONE_NEWNS, "own mounts")
+    kernel.setns(prepared.own_mounts_fd, kernel.CLONE_NEWNS, "the container's mount namespace")
     set_sysctls(prepared.sysctl_fd, plan["sysctls"])
     set_names(plan["hostname"], plan["domainname"])
     if ids:
@@ -174,9 +178,9 @@ def _become_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> No
     directory_fd, stdin, stdout, stderr, netns_fd, userns_fd, idmap_fd = fds
     warnings: list[str] = []
     process = plan["process"]
-    kernel.setns(prepared.host_mounts_fd, kernel.CLONE_NEWNS, "host mounts")
+    kernel.setns(prepared.host_mounts_fd, kernel.CLONE_NEWNS, "the host's mount namespace")
     set_oom_score(plan["oom_score_adj"], warnings)
-    _enter_network(prepared, plan, netns_fd)  # before mounts are made: sysfs shows the network of whoever makes it
+    _enter_network(prepared, plan, netns_fd)  # before mounting sysfs, which is tied to the network namespace
     apparmor.request_profile(process.get("apparmor"))
     _enter_root(prepared, plan, idmap_fd)
     uid, gid, groups, home = identity.resolve_user(process["user"])
@@ -244,7 +248,7 @@ def _await_start(channel: socket.socket, directory_fd: int, warnings: list[str],
 
 
 def committed_as_running(directory_fd: int) -> bool:
-    """Tell whether the state folder says that this container is to run."""
+    """Returns whether the state files record the container as running."""
     for name in ("status.json", "state.json"):
         try:
             fd = os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory_fd)

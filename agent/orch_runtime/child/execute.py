@@ -1,21 +1,21 @@
-"""The last steps of every child: standard descriptors, working directory, signals, execve."""
+"""The final steps of every child: standard streams, working directory, signals and execve."""
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import errno
 import os
 import stat
 
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
-from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
+from orch_runtime.errors import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def environment(entries: list[str], home: str) -> dict[str, str]:
-    """Return the program's environment; HOME is added from /etc/passwd if it is absent (as Docker does)."""
+    """Returns the program's environment. As in Docker, HOME defaults to the value in /etc/passwd."""
     result: dict[str, str] = {}
     for entry in entries:
         name, _, value = entry.partition("=")
@@ -25,9 +25,10 @@ def environment(entries: list[str], home: str) -> dict[str, str]:
 
 
 def enter_working_directory(path: str, *, make: bool) -> None:
-    """Change into `path`; with `make`, create it first if it is missing, as Docker does.
+    """Changes the working directory. With `make`, a missing directory is created, as in Docker.
 
-    Links such as /proc/self/fd/N and /proc/PID/root are refused: they can lead to the host (CVE-2024-21626).
+    Magic links such as /proc/self/fd/N and /proc/PID/root are rejected because they can lead to the host
+    (CVE-2024-21626).
     """
     root = os.open("/", os.O_PATH)
     mask = os.umask(0o022)
@@ -51,7 +52,7 @@ def _is_null(status: os.stat_result) -> bool:
 
 
 def _open_null(number: int) -> int:
-    """Open the container's own /dev/null for standard descriptor `number`.
+    """Opens the container's own /dev/null for standard descriptor `number`.
 
     The container may have removed it, or replaced it with a link to a descriptor that leads to the host.
     """
@@ -71,13 +72,13 @@ def _open_null(number: int) -> int:
 
 
 def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None:
-    """Make descriptors 0, 1, 2 of the given ones. Call this inside the container's root.
+    """Installs the descriptors as stdin, stdout and stderr. Call this inside the container's root.
 
-    -1 and the host's /dev/null, which fchmod(2) could change, become the container's own /dev/null.
-    Pipes are given to the program's user, so that a program that is not root can open its /dev/stdout.
+    The container's own /dev/null replaces -1 and the host's /dev/null, which fchmod(2) could modify. Pipes are chowned
+    to the program's user so that a non-root program can open /dev/stdout.
 
     Raises:
-        SetupFailed: output is to be discarded, and the container has no /dev/null.
+        SetupFailed: Output must be discarded but the container has no /dev/null.
     """
     for number, fd in enumerate(descriptors):
         if fd < 0 or _is_null(status := os.fstat(fd)):
@@ -91,12 +92,12 @@ def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None
 
 
 def replace_host_null() -> None:
-    """Keep the inherited standard descriptors, except those that are the host's /dev/null."""
+    """Keeps the inherited standard descriptors, except those that are the host's /dev/null."""
     set_standard_descriptors([0, 1, 2], 0, 0)
 
 
 def reset_signals() -> None:
-    """Default every signal and unblock all: "ignored" and the mask survive execve, and Python ignores some."""
+    """Resets and unblocks all signals. Python ignores some, and both that and the signal mask survive execve."""
     for number in range(1, _signal.NSIG):
         if number not in (9, 19, 32, 33):
             try:
@@ -107,10 +108,10 @@ def reset_signals() -> None:
 
 
 def execute(args: list[str], env: dict[str, str]) -> None:
-    """Replace this process by the program, found on the PATH of its own environment.
+    """Executes the program, searching the PATH in `env`.
 
     Raises:
-        SetupFailed: with 127 when there is no such program, 126 when it cannot be executed.
+        SetupFailed: The program does not exist (exit code 127) or cannot be executed (126).
     """
     program = args[0]
     if "/" in program:
@@ -133,7 +134,7 @@ def execute(args: list[str], env: dict[str, str]) -> None:
     if refused is not None:
         hint = ""
         if refused.errno == errno.ENOEXEC:
-            hint = " (a script needs a #! line, a program must be built for this machine)"
+            hint = " (a script needs a #! line, and a binary must match this machine's architecture)"
         elif refused.errno == errno.EACCES:
             hint = " (not executable for this user, or a folder)"
         raise SetupFailed(f"{refused.filename}: {os.strerror(refused.errno or 0)}{hint}", CANNOT_EXECUTE)

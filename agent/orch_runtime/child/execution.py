@@ -1,4 +1,4 @@
-"""A command entering a running container (`exec`): its namespaces, its group, the confinement of its program."""
+"""The child side of `exec`, which joins a running container's namespaces and cgroup and applies its confinement."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import select
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
-from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules, set_oom_score
+from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from orch_runtime.plan import ProcessPlan
 
     class ExecStreams(TypedDict):
-        """The streams of a command: three descriptors, or a socket that a new terminal is sent over (else -1)."""
+        """A command's streams: three descriptors, or a `console` socket (otherwise -1) that receives a terminal."""
 
         standard: list[int]
         console: int
@@ -43,10 +43,13 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
     is_kept: bool,
     reap: bool,
 ) -> None:
-    """Become the command. Never returns; a failure goes to `status` as JSON, whose end without one means executed.
+    """Enters the container and executes the command. Never returns.
 
-    One that is kept may outlive the supervisor: `status` is a socket then, and tells when there is a record of it.
-    With `reap` this process becomes a reaper, and its child the command.
+    A failure is written to `status` as JSON. End of file without data means success.
+
+    With `is_kept`, the command may outlive the supervisor. `status` is then a socket, and the child waits on it until
+    the supervisor has recorded the command. With `reap`, this process becomes a reaper and runs the command as its
+    child.
     """
     exit_code = 126
     try:
@@ -55,7 +58,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         load_no_more_modules()
         if reap:
             reaper.rename_process()
-        # Before any of the container's processes can see us: /proc/PID of ours leads to the host's interpreter.
+        # Do this before the container can see us, because our /proc/PID exposes the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
         set_oom_score(process.get("oom_score_adj", 0), [])
@@ -99,7 +102,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
 
 
 def _end_with_supervisor(status: int) -> None:
-    """Whoever asked is gone with the supervisor, and with it the limit of time: do not outlive it."""
+    """Makes this process die with the supervisor, which enforces its timeout and delivers its result."""
     kernel.prctl(kernel.PR_SET_PDEATHSIG, 9)
     watcher = select.poll()
     watcher.register(status, 0)

@@ -1,4 +1,4 @@
-"""Who the program runs as: users and groups by name, as the container's own files define them; credentials; limits."""
+"""Resolves users and groups in the container, and applies credentials, capabilities and resource limits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import stat
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_kernel.seccomp import load_filter
-from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ _MAX_ID = (1 << 32) - 2  # to setresuid(2), the next value means "keep the curre
 
 
 def _lines(path: str) -> list[list[str]]:
-    """Read a colon-separated file of the container; absent, irregular or oversized ones count as empty."""
+    """Reads a colon-separated file in the container. A missing, special or oversized file counts as empty."""
     root = os.open("/", os.O_PATH)
     try:
         fd = mounts.open_in_root(root, path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)  # no links through /proc
@@ -49,19 +49,20 @@ def _group_numbers(names: list[str]) -> list[int]:
     known = {entry[0]: _number(entry[2]) for entry in _lines("/etc/group") if len(entry) >= 3} if names else {}
     for name in names:
         if known.get(name, -1) < 0:
-            raise SetupFailed(f"group {name!r} is not in the container's /etc/group; name one that is, or use a number")
+            raise SetupFailed(
+                f"group {name!r} is not in the container's /etc/group; use an existing group or a numeric ID"
+            )
     return [known[name] for name in names]
 
 
 def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
-    """Return (uid, gid, supplementary gids, home); names are looked up in this root's /etc/passwd and /etc/group.
+    """Returns (UID, GID, supplementary GIDs, home), using /etc/passwd and /etc/group in the current root.
 
-    Docker's rules: a number that /etc/passwd does not know is taken as it is, with gid 0; the supplementary groups come
-    from /etc/group unless a group was given. They include the primary group,
-    so that a setgid program cannot shed it.
+    This follows Docker. A numeric user that is not in /etc/passwd gets GID 0. Supplementary groups come from /etc/group
+    unless a group was specified. They include the primary group, so that a setgid program cannot drop it.
 
     Raises:
-        SetupFailed: a name is unknown.
+        SetupFailed: A name is unknown.
     """
     uid, gid, home = user["uid"], user["gid"], "/"
     groups = [*user["additional_gids"], *_group_numbers(user.get("groups", []))]  # older plans have no names
@@ -82,18 +83,18 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
         uid, gid = number, 0
     else:
         raise SetupFailed(
-            f"user {user_name!r} is not in the container's /etc/passwd; name one that is, or use a number "
+            f"user {user_name!r} is not in the container's /etc/passwd; use an existing user or a numeric ID "
             f"up to {_MAX_ID}"
         )
     if uid < 0 or gid < 0:
-        raise SetupFailed(f"the container's /etc/passwd has no usable numbers for user {user_name!r}")
+        raise SetupFailed(f"the container's /etc/passwd has an invalid UID or GID for user {user_name!r}")
     known = _lines("/etc/group")
     if group_name:
         group = next((entry for entry in known if len(entry) >= 3 and entry[0] == group_name), None)
         gid = _number(group[2]) if group is not None else _number(group_name)
         if gid < 0:
             raise SetupFailed(
-                f"group {group_name!r} is not in the container's /etc/group; name one that is, or use a number"
+                f"group {group_name!r} is not in the container's /etc/group; use an existing group or a numeric ID"
             )
     elif account is not None:
         member = account[0]
@@ -106,7 +107,7 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
 
 
 def set_rlimits(rlimits: list[list[int]], warnings: list[str]) -> None:
-    """Set resource limits; above our own hard limit they are clamped, with a warning, without CAP_SYS_RESOURCE."""
+    """Sets resource limits. Without CAP_SYS_RESOURCE, they are clamped to the current hard limit with a warning."""
     for number, soft, hard in rlimits:
         try:
             resource.setrlimit(number, (soft, hard))
@@ -123,15 +124,16 @@ def _set_groups(groups: list[int], gid: int) -> None:
     try:
         os.setgroups(groups)
     except PermissionError:
-        # Refused though we may: a user namespace of somebody who may not change groups (user_namespaces(7)).
+        # A user namespace can deny setgroups despite CAP_SETGID (user_namespaces(7)). That is harmless if no other
+        # groups are needed.
         if set(groups) - {gid} or not kernel.effective_capabilities() >> _CAP_SETGID & 1:
             raise
 
 
 def become(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_capability: int) -> None:
-    """Take on user, groups and capabilities; in the kernel's order: groups, gid, uid, then what that left.
+    """Sets the supplementary groups, GID, UID and capabilities, in the order that the kernel requires.
 
-    A filter of system calls that needs a privilege to be loaded, for want of no_new_privileges, comes first.
+    Without no_new_privs, loading a seccomp filter needs CAP_SYS_ADMIN, so the filter is loaded first.
     """
     if not process["no_new_privileges"]:
         _filter_calls(process)
@@ -147,7 +149,7 @@ def become(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_cap
     permitted = masks["permitted"]
     effective = masks["effective"]
     if uid != 0:
-        # A user other than root holds only what is ambient, as execve would leave it anyway.
+        # A non-root user keeps only ambient capabilities, because execve would drop the others anyway.
         permitted = masks["ambient"]
         effective = masks["ambient"]
     kernel.set_capabilities(effective, permitted, masks["inheritable"])
@@ -158,7 +160,7 @@ def become(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_cap
 
 
 def filter_calls_at_last(process: ProcessPlan) -> None:
-    """Go under the filter of system calls, unless `become` did so: the less there is to do after it, the better."""
+    """Loads the seccomp filter unless `become` already did. Call this late, so that little code runs under it."""
     if process["no_new_privileges"]:
         _filter_calls(process)
 

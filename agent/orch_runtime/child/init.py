@@ -1,26 +1,25 @@
-"""A reaping pid 1 (`init: true`).
+"""A minimal PID 1 for `init: true`.
 
-It starts the program, passes signals on, collects orphans and ends with the program's code. It is a fork of the
-supervisor that was never exec'd: about 0.4 MB of its own, instead of an interpreter.
+It starts the program, forwards signals, reaps orphans and exits with the program's code. It is a fork of the supervisor
+that never calls execve, so it uses only about 0.4 MB of private memory.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
 from collections.abc import Callable
 
 from orch_kernel import process as kernel
 
-# Sent by the kernel about ourselves, not by people to the program.
+# SIGCHLD, SIGTTIN and SIGTTOU concern the init process itself.
 _NOT_FORWARDED = (17, 21, 22)
 
 
 def run_init(start_program: Callable[[], None], status_fd: int) -> None:
-    """Fork; the child calls `start_program` (which does not return), this process reaps until it ends, then exits.
+    """Runs `start_program` in a child, reaps processes until that child exits, and then exits too.
 
-    `status_fd` is the close-on-exec descriptor whose end tells the supervisor that the program runs: only the program
-    may keep it open.
+    End of file on `status_fd` tells the supervisor that the program is running, so this process closes its copy.
     """
     everything = set(range(1, _signal.NSIG)) - {32, 33}
     _signal.pthread_sigmask(_signal.SIG_BLOCK, everything)
@@ -31,7 +30,7 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
         os._exit(126)
     os.close(status_fd)
     for number in (0, 1, 2):
-        # A pipe held open here would outlive the program's own use of it.
+        # Do not keep the program's pipes open after it has closed them.
         os.close(number)
     kernel.close_range(3)
     kernel.prctl(kernel.PR_SET_DUMPABLE, 0)

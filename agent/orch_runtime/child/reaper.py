@@ -1,18 +1,18 @@
 """The parent of a health check inside its container: it kills and reaps whatever the check leaves behind.
 
-Without it, orphans go to the container's first process. Most programs never wait for them, and each zombie counts
+Without it, orphans go to the container's init process. Most programs never wait for them, and each zombie counts
 against the process limit. A subreaper adopts only orphans of its own PID namespace (prctl(2)), so the supervisor cannot
 do this from outside. Like the init process, the reaper is a fork of the supervisor that never calls execve.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
 
 from orch_kernel import process as kernel
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import SetupFailed
 
 #: Tells the reaper to kill the check. The supervisor has no handler for it that a new fork could inherit.
 ABORT_SIGNAL: int = _signal.SIGALRM
@@ -22,7 +22,7 @@ _PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
 
 
 def rename_process() -> None:
-    """Replace this process's name and command line, so that a check such as `pgrep python` does not match it.
+    """Replaces this process's name and command line, so that a check such as `pgrep python` does not match it.
 
     Call this while /proc is still the host's.
     """
@@ -34,14 +34,14 @@ def rename_process() -> None:
         with open("/proc/self/mem", "wb", buffering=0) as memory:
             os.pwrite(memory.fileno(), _NAME[: end - start - 1].ljust(end - start, b"\0"), start)
     except OSError:
-        return  # Hardened kernels deny this. The check runs all the same.
+        return  # Hardened kernels deny this. The check still runs.
 
 
 def fork_below_reaper() -> None:
-    """Fork, and return only in the child. The parent exits with the child's code once all descendants are gone.
+    """Forks and returns only in the child. The parent exits with the child's code once all descendants are gone.
 
     Raises:
-        SetupFailed: the container cannot have another process.
+        SetupFailed: The container has reached its process limit.
     """
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
     kernel.prctl(kernel.PR_SET_CHILD_SUBREAPER, 1)
@@ -62,7 +62,7 @@ def fork_below_reaper() -> None:
 
 
 def _wait_for(command: int) -> int:
-    """Reap children until `command` ends; return its exit code, or -N for signal N."""
+    """Reaps children until `command` exits. Returns its exit code, or -N for signal N."""
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == command:
@@ -72,7 +72,7 @@ def _wait_for(command: int) -> int:
 
 
 def _kill_descendants() -> None:
-    """Kill one generation after the other: the children of a dead child become ours."""
+    """Kills descendants one generation at a time, as they are reparented to this process."""
     try:
         while True:
             os.waitpid(-1, os.WNOHANG)
@@ -91,7 +91,7 @@ def _is_child(pid: str) -> bool:
     try:
         return int(_stat_fields(pid)[_PARENT]) == os.getpid()
     except (OSError, IndexError):
-        return False  # It has ended and was reaped, so it was not ours.
+        return False  # Another process has reaped it, so it was not our child.
 
 
 def _stat_fields(pid: str) -> list[bytes]:

@@ -1,7 +1,7 @@
-"""Second half of a container's file systems: its rootfs and own mounts, then the change of root.
+"""The second phase of mount set-up: mounts the rootfs and the container's own mounts, then switches root.
 
-Sources are opened in the host's mount namespace as detached trees; targets are resolved beneath the rootfs and mounts
-attached by descriptor, so that no symbolic link of an image, or of a program racing with us, leads anywhere else.
+Sources are opened as detached trees in the host's mount namespace. Targets are resolved inside the rootfs and mounts
+are attached by descriptor, so neither a symlink in the image nor a race can redirect them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import os
 
 from orch_kernel import KernelError, mounts, process
 from orch_kernel.user_namespace import in_user_namespace
-from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.stage import EMPTY_FOLDER, NULL_DEVICE, ROOT_MOUNT_POINT, stage_directory
+from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,14 +22,14 @@ _STRICT_TARGETS = ("/proc", "/sys")
 
 
 def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:
-    """Make the overlay on kernels before 6.7, whose new mount interface takes no long list of layers."""
+    """Mounts the overlay with mount(2), because before Linux 6.7 the new mount API cannot take many layers."""
     process.unshare(process.CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
     data = f"upperdir={rootfs['upper']},workdir={rootfs['work']},lowerdir={':'.join(rootfs['lower'])}"
     if in_user_namespace():
         data += ",userxattr"
     if len(data) > 4000:
-        # mount(2) takes one page of options: relative names below the layers' common folder are shorter.
+        # mount(2) accepts one page of options. Relative layer paths are shorter.
         common = os.path.commonpath(rootfs["lower"])
         os.chdir(common)
         relative = [os.path.relpath(path, common) for path in rootfs["lower"]]
@@ -41,7 +41,7 @@ def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:
 
 
 def open_rootfs(rootfs: RootfsPlan, base: str) -> int:
-    """Return the root file system as a detached tree; called in the host's mount namespace."""
+    """Returns the root file system as a detached tree. Call this in the host's mount namespace."""
     if rootfs["kind"] == "bind":
         tree = mounts.open_tree(mounts.AT_FDCWD, rootfs["path"], mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
         mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_PRIVATE, recursive=True)
@@ -53,14 +53,14 @@ def open_rootfs(rootfs: RootfsPlan, base: str) -> int:
     try:
         return mounts.detached_filesystem("overlay", options)
     except KernelError as error:
-        # Kernels from 6.5 on refuse the option that they do not know, older ones take any and refuse the whole.
+        # Without `lowerdir+`, Linux 6.5 and later reject the option, and older kernels reject the mount.
         if error.number != errno.EINVAL:
             raise
     return _overlay_by_path(rootfs, base)
 
 
 def _open_source(mount: MountPlan, flags: int) -> int:
-    """Copy a bind's source; links below it are its users' work, and lead nowhere else."""
+    """Clones a bind mount's source. Symlinks in a subpath are untrusted and cannot leave the source."""
     subpath = mount.get("subpath", "")
     if mount.get("no_symlinks"):
         top = os.open("/", os.O_PATH)
@@ -77,10 +77,10 @@ def _open_source(mount: MountPlan, flags: int) -> int:
 
 
 def open_bind_sources(plan: Plan) -> list[int]:
-    """Open the source of each bind mount as a detached tree, -1 for other mounts; called in the host's mounts.
+    """Returns a detached tree for each bind mount, and -1 for other mounts. Call this in the host's namespace.
 
-    A file that is to be copied is opened for reading instead.
-    In a user namespace sysfs is made here too: the kernel gives it only to those who see one already, whole.
+    A file that will be copied is opened for reading instead. In a user namespace, sysfs is also created here, because
+    the kernel allows that only while another sysfs is fully visible.
     """
     trees = []
     for mount in plan["mounts"]:
@@ -115,7 +115,7 @@ def _attach_stage(plan: Plan, root_fd: int, index: int) -> None:
 
 
 def _private_copy(mount: MountPlan, source_fd: int) -> int:
-    """Copy a file to the container's staging tmpfs, close it, and return the copy as a detached mount."""
+    """Copies a file to the staging tmpfs, closes it and returns the copy as a detached mount."""
     status = os.fstat(source_fd)
     path = f"/copy{source_fd}"
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, status.st_mode & 0o777)
@@ -149,7 +149,7 @@ def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
 
 
 def open_existing(root_fd: int, path: str) -> int:
-    """Open what is at `path` beneath the root (O_PATH), -1 when there is nothing."""
+    """Opens a path inside the root with O_PATH. Returns -1 if it does not exist."""
     try:
         return mounts.open_in_root(root_fd, path, os.O_PATH)
     except KernelError as error:
@@ -170,7 +170,7 @@ def _mask(root_fd: int, path: str) -> None:
 
 
 def make_readonly(root_fd: int, path: str) -> None:
-    """Cover a path, with all below it, by a read-only mount of itself."""
+    """Makes a path recursively read-only by bind-mounting it on itself."""
     fd = open_existing(root_fd, path)
     if fd < 0:
         return
@@ -182,7 +182,7 @@ def make_readonly(root_fd: int, path: str) -> None:
 
 
 def make_device(root_fd: int, device: list[object]) -> None:
-    """Make a node of [path, mode, major, minor, uid, gid]; one that is there already stays."""
+    """Creates a device node from [path, mode, major, minor, uid, gid], unless the path exists."""
     path, mode, major, minor, uid, gid = device
     assert isinstance(path, str)
     assert isinstance(mode, int)
@@ -199,14 +199,15 @@ def make_device(root_fd: int, device: list[object]) -> None:
         pass
     except PermissionError as error:
         raise SetupFailed(
-            f"cannot make the device {path}: the kernel makes no devices in a user namespace; mount the host's instead"
+            f"cannot create the device {path}: mknod is not permitted in a user namespace; bind-mount the "
+            "host's device instead"
         ) from error
     finally:
         os.close(parent)
 
 
 def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
-    """Put the container's root together, in the tiny mount namespace, and change into it."""
+    """Assembles the container's root in the staging mount namespace and switches to it."""
     place = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     mounts.move_mount_fd(rootfs_tree, place, "rootfs")
     os.close(place)
@@ -233,7 +234,7 @@ def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
     for path in plan["readonly"]:
         make_readonly(root_fd, path)
     if plan["rootfs"]["readonly"]:
-        # The working directory cannot be made any more once the root is read-only.
+        # Create the working directory before the root becomes read-only.
         _make_working_directory(root_fd, plan["process"]["cwd"])
         mounts.set_mount_attributes(root_fd, mounts.MOUNT_ATTR_RDONLY, name="rootfs")
     os.fchdir(root_fd)

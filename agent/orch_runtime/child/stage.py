@@ -1,7 +1,7 @@
-"""First half of a container's file systems: a tiny mount namespace with the kernel's trees, made before the request.
+"""The first phase of mount set-up: a staging mount namespace that is built before the request arrives.
 
-The child moves from its copy of the host's mount table into a tmpfs that holds nothing but these trees, so that the
-request itself has neither to mount them nor to tear the host's table down.
+The child pivots from its copy of the host's mount table into a tmpfs that holds only the kernel file systems. This
+takes both mounting them and unmounting the host's mounts off the critical path.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 ROOT_MOUNT_POINT = "/root"
 NULL_DEVICE = "/null"
 EMPTY_FOLDER = "/empty"
-#: Room for all private copies of files in one container.
+#: The total size limit for a container's private file copies.
 COPIED_FILES_BYTES = 1 << 20
 # OCI config-linux, "Default Devices".
 _DEVICES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
@@ -39,22 +39,22 @@ _RESTRICTED = mounts.MS_NOSUID | mounts.MS_NODEV | mounts.MS_NOEXEC
 
 
 def default_devices() -> tuple[tuple[str, int, int], ...]:
-    """Return (name, major, minor) of the devices every container has."""
+    """Returns (name, major, minor) of the devices every container has."""
     return _DEVICES
 
 
 def default_links() -> tuple[tuple[str, str], ...]:
-    """Return (name, target) of the links in every container's /dev."""
+    """Returns (name, target) of the links in every container's /dev."""
     return _LINKS
 
 
 def stage_directory(index: int) -> str:
-    """Return where stage number `index` stands in the tiny mount namespace."""
+    """Returns the path of a stage in the staging mount namespace."""
     return f"/s{index}"
 
 
 def fill_dev(directory: str) -> None:
-    """Make the six devices and the usual links."""
+    """Creates the default devices and symlinks."""
     for name, major, minor in _DEVICES:
         _make_character_device(f"{directory}/{name}", name, os.makedev(major, minor))
     for name, target in _LINKS:
@@ -62,7 +62,7 @@ def fill_dev(directory: str) -> None:
 
 
 def _make_character_device(path: str, name: str, number: int) -> None:
-    """Make a device, or in a user namespace, where the kernel makes none, bind the host's own."""
+    """Creates a character device. In a user namespace, where mknod is denied, bind-mounts the host's instead."""
     if not in_user_namespace():
         os.mknod(path, stat.S_IFCHR | 0o666, number)
         return
@@ -74,7 +74,7 @@ def _make_character_device(path: str, name: str, number: int) -> None:
 
 
 def open_host_device(path: str) -> int:
-    """Return a device of the host as a detached mount that allows I/O, but not chmod or chown."""
+    """Returns a device of the host as a detached mount that allows I/O, but not chmod or chown."""
     tree = mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE)
     # An owner outside the user namespace protects it already, and `touch /dev/null` then keeps working.
     if os.fstat(tree).st_uid != _UNMAPPED_UID:
@@ -138,7 +138,7 @@ def _bind_readonly(source: str, target: str, flags: int) -> None:
 
 
 def _protect_proc(directory: str, view: str, masked: list[str]) -> None:
-    """Make everything in a procfs read-only but the folders of processes.
+    """Makes everything in a procfs read-only except the per-process directories.
 
     The kernel stores the mode and owner of an entry such as /proc/meminfo once for all mounts, so chmod in one
     container would change it for the host and every other container.
@@ -154,13 +154,14 @@ def _protect_proc(directory: str, view: str, masked: list[str]) -> None:
 
 
 def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str]]) -> tuple[int, int]:
-    """Build the stages below the folder `base` and make that the root of this mount namespace.
+    """Builds the stages under `base` and makes that directory the root of this mount namespace.
 
-    Returns a descriptor of this mount namespace, and one of /proc/sys that is writable even where the plan makes it
-    read-only (-1 without procfs).
+    Returns:
+        A descriptor for this mount namespace, and one for /proc/sys (-1 without procfs). The latter stays writable even
+            if the plan makes the path read-only.
 
     Raises:
-        KernelError, OSError: a mount failed.
+        KernelError, OSError: A mount failed.
     """
     os.umask(0)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)

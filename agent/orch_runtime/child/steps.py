@@ -1,8 +1,8 @@
-"""Steps that a container's first process takes, whoever makes it: the supervisor or the OCI command line."""
+"""Container set-up steps that the supervisor and the OCI command share."""
 
 from __future__ import annotations
 
-import _socket  # the C module: `socket` loads five others, and a container waits for that
+import _socket  # the C module: `socket` is slow to import
 import fcntl
 import os
 import struct
@@ -10,7 +10,7 @@ import sys
 
 from orch_kernel import KernelError, calls, mounts
 from orch_kernel import process as kernel
-from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import SetupFailed
 
 _SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
 
@@ -18,16 +18,16 @@ _setdomainname = calls.function("setdomainname", calls.c_char_p, calls.c_size_t)
 
 
 def load_no_more_modules() -> None:
-    """Let this process import nothing any more: once the container's root is ours, it would be code of the image's.
+    """Disables imports in this process. Call this before entering the container's root.
 
-    To be called before that. Python imports much at the last moment, and an image may know where it looks.
+    Python imports many modules lazily, and an image could place its own code where Python looks for them.
     """
     sys.meta_path.clear()
     sys.path_hooks.clear()
 
 
 def keep_only(*descriptors: int) -> None:
-    """Close everything from 3 up but the given descriptors: what the supervisor holds for others is not ours."""
+    """Closes all inherited descriptors except the standard streams and the given ones."""
     previous = 2
     for fd in sorted(descriptors):
         kernel.close_range(previous + 1, fd - 1)
@@ -36,7 +36,7 @@ def keep_only(*descriptors: int) -> None:
 
 
 def join_cgroups(paths: list[str], pid: int = 0) -> None:
-    """Put a process (0: this one) into groups; each write may wait 10 ms for the kernel: do it ahead of need."""
+    """Moves a process (by default this one) into cgroups. Each write can block for 10 ms, so do this early."""
     for path in paths:
         fd = os.open(f"{path}/cgroup.procs", os.O_WRONLY)
         os.write(fd, b"%d" % pid)
@@ -44,7 +44,7 @@ def join_cgroups(paths: list[str], pid: int = 0) -> None:
 
 
 def loopback_up() -> None:
-    """Bring up the loopback interface of this network namespace."""
+    """Brings up the loopback interface of this network namespace."""
     sock = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM)
     request = fcntl.ioctl(sock, _SIOCGIFFLAGS, struct.pack("16sh14x", b"lo", 0))
     flags = struct.unpack_from("h", request, 16)[0]
@@ -65,7 +65,7 @@ def set_oom_score(value: int | None, warnings: list[str]) -> None:
 
 
 def set_sysctls(sysctl_fd: int, sysctls: list[list[str]]) -> None:
-    """Write [path, value] pairs below a descriptor of /proc/sys."""
+    """Writes [path, value] pairs below a descriptor of /proc/sys."""
     for path, value in sysctls:
         try:
             mounts.write_proc(sysctl_fd, path, value)
@@ -75,7 +75,7 @@ def set_sysctls(sysctl_fd: int, sysctls: list[list[str]]) -> None:
 
 
 def set_names(hostname: str, domainname: str) -> None:
-    """Set the names of this uts namespace; "" leaves one as it is."""
+    """Sets the host and domain names of this UTS namespace, skipping empty values."""
     if hostname:
         _socket.sethostname(hostname)
     if domainname:

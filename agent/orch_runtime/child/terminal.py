@@ -1,15 +1,15 @@
-"""A terminal for a program: one of the container's own, whose other end goes to whoever asked."""
+"""Allocates a pseudo-terminal in a container and sends its master to the client."""
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import fcntl
 import os
 import struct
 import termios
 
 from orch_kernel import mounts
-from orch_runtime.child.failure import SetupFailed
+from orch_runtime.errors import SetupFailed
 
 _TIOCGPTPEER = 0x5441  # include/uapi/asm-generic/ioctls.h
 _TIOCSPTLCK = 0x40045431
@@ -17,19 +17,21 @@ _PTMX = (5, 2)  # Documentation/admin-guide/devices.txt
 
 
 def open_terminal(rows: int, columns: int) -> tuple[int, int]:
-    """Open a new terminal of the container's devpts; returns (our end, the program's end).
+    """Opens a new terminal on the container's devpts and returns (master, slave).
 
-    To be called inside the container's mount namespace. The program's end is reached from ours by descriptor: a path
-    below /dev/pts could lead anywhere.
+    Call this inside the container's mount namespace. The slave is opened through the master, because a path under
+    /dev/pts cannot be trusted.
 
     Raises:
-        SetupFailed: the container has no devpts, or no terminal is left.
+        SetupFailed: The container has no devpts or has run out of terminals.
     """
     try:
         master = os.open("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC | os.O_NOFOLLOW)
         device = os.fstat(master).st_rdev
         if (os.major(device), os.minor(device)) != _PTMX:
-            raise SetupFailed("terminal: /dev/pts/ptmx of the container is not the kernel's; mount a devpts there")
+            raise SetupFailed(
+                "terminal: the container's /dev/pts/ptmx is not the ptmx device; mount a devpts at /dev/pts"
+            )
         fcntl.ioctl(master, _TIOCSPTLCK, struct.pack("i", 0))
         slave = fcntl.ioctl(master, _TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
         if rows and columns:
@@ -40,37 +42,37 @@ def open_terminal(rows: int, columns: int) -> tuple[int, int]:
 
 
 def hand_over(console_fd: int, master: int) -> None:
-    """Send our end over a unix socket, as the OCI command line's `--console-socket` does, and close both.
+    """Sends the master over a Unix socket using the `--console-socket` protocol, and closes both.
 
     Raises:
-        SetupFailed: nobody takes it.
+        SetupFailed: The send failed.
     """
     console = _socket.socket(fileno=console_fd)
     try:
         rights = struct.pack("i", master)
         console.sendmsg([b"/dev/pts/ptmx"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
     except OSError as error:
-        raise SetupFailed(f"terminal: nobody took it: {error.strerror}") from error
+        raise SetupFailed(f"cannot send the terminal to the client: {error.strerror}") from error
     finally:
         console.close()
         os.close(master)
 
 
 def control(slave: int) -> None:
-    """Make a terminal the controlling one of this session, which this process must lead."""
+    """Makes `slave` the controlling terminal. This process must be a session leader."""
     fcntl.ioctl(slave, termios.TIOCSCTTY, 0)
 
 
 def take_control(slave: int, uid: int) -> None:
-    """Make a terminal the controlling one of this session, and the program's user its owner."""
+    """Makes `slave` the controlling terminal and changes its owner to `uid`."""
     control(slave)
     os.fchown(slave, uid, -1)
 
 
 def mount_console(slave: int) -> None:
-    """Bind the program's terminal on /dev/console (OCI config.md, "Process", terminal).
+    """Bind-mounts the terminal on /dev/console (OCI config.md, "Process").
 
-    No link is followed on the way: one of the image's could lead to a file of the kernel's, which would be covered.
+    Symlinks are rejected, because one in the image could redirect the mount onto a kernel file.
     """
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     place = mounts.open_target(root_fd, "/dev/console", directory=False, no_symlinks=True)

@@ -11,9 +11,9 @@ import os
 
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
-from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.rootfs import open_rootfs
 from orch_runtime.child.stage import stage_directory
+from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 def host_id(ids: IdRange, inside: int) -> int:
-    """Return the host's id for a user or group id of the container.
+    """Returns the host's ID for a user or group ID of the container.
 
     Raises:
-        SetupFailed: the id is not mapped.
+        SetupFailed: The ID is not mapped.
     """
     if not 0 <= inside < ids["size"]:
         raise SetupFailed(f"id {inside} is outside the user namespace; use user and group ids below {ids['size']}")
@@ -32,7 +32,7 @@ def host_id(ids: IdRange, inside: int) -> int:
 
 
 def host_owner(process: ProcessPlan, uid: int, gid: int) -> tuple[int, int]:
-    """Return the program's user and group as the host sees them."""
+    """Returns the program's user and group as the host sees them."""
     ids = process.get("userns")
     return (host_id(ids, uid), host_id(ids, gid)) if ids else (uid, gid)
 
@@ -48,10 +48,10 @@ def _map_tree(tree: int, namespace_fd: int, what: str) -> None:
 
 
 def open_mapped_rootfs(rootfs: RootfsPlan, base: str, ids: IdRange, namespace_fd: int) -> int:
-    """Return the idmapped root file system as a detached tree. From here on, new files belong to the container's root.
+    """Returns the idmapped root file system as a detached tree. From here on, new files belong to the container's root.
 
     Raises:
-        SetupFailed: the kernel or a file system does not support this.
+        SetupFailed: The kernel or a file system does not support this.
     """
     _map_layers(rootfs, namespace_fd)
     kernel.create_files_as(ids["first"])
@@ -67,7 +67,7 @@ def open_mapped_rootfs(rootfs: RootfsPlan, base: str, ids: IdRange, namespace_fd
 
 
 def _map_layers(rootfs: RootfsPlan, namespace_fd: int) -> None:
-    """Enter a temporary mount namespace in which the folders of the root file system are idmapped.
+    """Enters a temporary mount namespace in which the folders of the root file system are idmapped.
 
     An overlay cannot be idmapped itself, and before Linux 6.15 its layers must be attached mounts.
     """
@@ -95,7 +95,7 @@ def _shifted_options(mount: MountPlan, ids: IdRange) -> list[list[str]]:
 
 
 def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) -> None:
-    """Shift the owners of bind sources, staged mounts, and the plan's remaining mounts and devices.
+    """Shifts the owners of bind sources, staged mounts, and the plan's remaining mounts and devices.
 
     Call this in the staging mount namespace, before the root is assembled. Closes `namespace_fd`.
     """
@@ -112,7 +112,7 @@ def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) ->
 
 
 def _shift_staged(mount: MountPlan, place: str, ids: IdRange) -> None:
-    """Hand over a mount that a pooled child made before it knew the container's ids."""
+    """Shifts the ownership of a mount that a pooled child created before it knew the container's IDs."""
     if mount["kind"] == "devpts":
         data = ",".join(f"{key}={value}" if value else key for key, value in _shifted_options(mount, ids))
         mounts.mount("", place, "", mounts.MS_REMOUNT | mount["flags"], data)
@@ -125,12 +125,12 @@ def _shift_staged(mount: MountPlan, place: str, ids: IdRange) -> None:
 
 
 def enter(fd: int, ids: IdRange | None, groups: list[int]) -> None:
-    """Become root of the user namespace that a namespace file or pidfd refers to; this ends all host privileges.
+    """Becomes root of the user namespace that a namespace file or pidfd refers to; this ends all host privileges.
 
     Does nothing without `ids`.
 
     Raises:
-        SetupFailed: one of the program's `groups` is not mapped.
+        SetupFailed: One of the program's `groups` is not mapped.
     """
     if ids is None:
         return

@@ -33,6 +33,6 @@ __all__ = [
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from orch_runtime.config import compiler, defaults  # noqa: PLC0415 -- see the top
+    from orch_runtime.config import compiler, defaults  # noqa: PLC0415 -- start-up time
 
     return getattr(compiler if name == "compile_config" else defaults, name)

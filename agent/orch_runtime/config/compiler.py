@@ -16,6 +16,7 @@ from orch_runtime.config.parts import (
     normal_path,
     read_capabilities,
     read_devices,
+    read_id_maps,
     read_rlimits,
     read_sysctls,
     read_user,
@@ -24,7 +25,6 @@ from orch_runtime.config.reader import ConfigReader
 from orch_runtime.config.resources import read_limits
 from orch_runtime.config.seccomp import compile_filter
 from orch_runtime.errors import InvalidConfig
-from orch_runtime.id_maps import read_id_maps
 from orch_runtime.plan import (
     BindRootfs,
     FilterPlan,

@@ -18,7 +18,7 @@ def remembered(part: str, value: object, compile_it: Callable[[], _T]) -> _T:
     that are not plain data are not cached. Keys are type-sensitive, so True and 1 differ.
     """
     try:
-        key = (part, marshal.dumps(value, 2))  # type: ignore[arg-type]  # what cannot be written raises
+        key = (part, marshal.dumps(value, 2))  # type: ignore[arg-type]  # other types raise ValueError
     except ValueError:
         return compile_it()
     known = _known.get(key)
@@ -26,7 +26,7 @@ def remembered(part: str, value: object, compile_it: Callable[[], _T]) -> _T:
         made = compile_it()
         if len(_known) >= _MOST:
             _known.clear()
-        _known[key] = marshal.dumps(made, 2)  # type: ignore[arg-type]  # as promised above
+        _known[key] = marshal.dumps(made, 2)  # type: ignore[arg-type]  # plain JSON data
         return made
     copy: _T = marshal.loads(known)  # noqa: S302 -- written by this process a moment ago
     return copy

@@ -47,7 +47,7 @@ _STAGED_CHILDREN = ("/dev/pts", "/dev/shm", "/dev/mqueue")  # noqa: S108 -- a mo
 
 
 def read_mount(reader: ConfigReader) -> MountPlan:
-    """Read one entry of `mounts`."""
+    """Reads one entry of `mounts`."""
     target = normal_path(reader.text("destination"), reader.where("destination"))
     if target == "/":
         raise reader.fail("destination", "cannot be '/': the rootfs is mounted there")

@@ -6,6 +6,7 @@ import posixpath
 
 from orch_runtime.capabilities import NUMBERS, last_capability, mask_of
 from orch_runtime.errors import InvalidConfig
+from orch_runtime.values import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,9 +19,11 @@ if TYPE_CHECKING:
 RLIMITS = {
     f"RLIMIT_{name}": number
     for number, name in enumerate(
-        "CPU FSIZE DATA STACK CORE RSS NPROC NOFILE MEMLOCK AS LOCKS SIGPENDING MSGQUEUE NICE RTPRIO RTTIME".split()  # noqa: SIM905 -- reads as the header does
+        "CPU FSIZE DATA STACK CORE RSS NPROC NOFILE MEMLOCK AS LOCKS SIGPENDING MSGQUEUE NICE RTPRIO RTTIME".split()  # noqa: SIM905 -- more compact than a list
     )
 }
+_MAX_ID = (1 << 32) - 1
+_MAX_ID_MAPS = 340  # user_namespaces(7)
 RLIM_INFINITY = (1 << 64) - 1
 # Sysctls that the IPC namespace isolates from the host (OCI config-linux, "Sysctl").
 _IPC_SYSCTLS = {"kernel.msgmax", "kernel.msgmnb", "kernel.msgmni", "kernel.sem", "kernel.shmall", "kernel.shmmax",
@@ -68,7 +71,7 @@ def read_user(process: ConfigReader, name: str | None) -> UserPlan:
 
 
 def read_capabilities(sets: ConfigReader) -> dict[str, int]:
-    """Read the five sets of `process.capabilities` as masks."""
+    """Reads the five sets of `process.capabilities` as masks."""
     known = (1 << last_capability() + 1) - 1
     masks: dict[str, int] = {}
     for name in ("bounding", "effective", "permitted", "inheritable", "ambient"):
@@ -87,7 +90,7 @@ def read_capabilities(sets: ConfigReader) -> dict[str, int]:
 
 
 def read_rlimits(process: ConfigReader) -> list[list[int]]:
-    """Read `process.rlimits` as [number, soft, hard], -1 for no limit."""
+    """Reads `process.rlimits` as [number, soft, hard], -1 for no limit."""
     limits: list[list[int]] = []
     for rlimit in process.readers("rlimits", 32):
         kind = rlimit.text("type")
@@ -105,7 +108,7 @@ def read_rlimits(process: ConfigReader) -> list[list[int]]:
 
 
 def read_devices(linux: ConfigReader) -> list[list[Any]]:
-    """Read `linux.devices` as [path, mode, major, minor, uid, gid]."""
+    """Reads `linux.devices` as [path, mode, major, minor, uid, gid]."""
     devices: list[list[Any]] = []
     for device in linux.readers("devices"):
         kind = device.text("type")
@@ -123,9 +126,9 @@ def read_devices(linux: ConfigReader) -> list[list[Any]]:
 
 
 def read_sysctls(linux: ConfigReader, network: str) -> list[list[str]]:
-    """Read `linux.sysctl` as [path, value]; `network` is "host" where the container has no network namespace."""
+    """Reads `linux.sysctl` as [path, value]; `network` is "host" where the container has no network namespace."""
     sysctls: list[list[str]] = []
-    for name, value in linux.text_map("sysctl").items():
+    for name, setting in linux.text_map("sysctl").items():
         path = name.replace(".", "/") if "/" not in name else name
         allowed = (
             name in _IPC_SYSCTLS or name.startswith("fs.mqueue.") or name in ("kernel.domainname", "kernel.hostname")
@@ -138,5 +141,24 @@ def read_sysctls(linux: ConfigReader, network: str) -> list[list[str]]:
             allowed = True
         if not allowed or ".." in path.split("/"):
             raise linux.fail(f"sysctl.{name}", "is not namespaced, so it cannot be set for one container")
-        sysctls.append([path, value])
+        sysctls.append([path, setting])
     return sysctls
+
+
+@value
+class IdMap:
+    """One line of uid_map or gid_map."""
+
+    inside: int
+    outside: int
+    size: int
+
+
+def read_id_maps(reader: ConfigReader, key: str) -> tuple[IdMap, ...]:
+    """Reads `uidMappings` or `gidMappings`."""
+    found = []
+    for entry in reader.readers(key, _MAX_ID_MAPS):
+        inside, outside = (entry.integer(name, 0, _MAX_ID) for name in ("containerID", "hostID"))
+        found.append(IdMap(inside, outside, entry.integer("size", 1, _MAX_ID)))
+        entry.finish()
+    return tuple(found)

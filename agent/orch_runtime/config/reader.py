@@ -31,7 +31,7 @@ class ConfigReader:
         return self._value
 
     def where(self, key: str) -> str:
-        """Return the JSON path of a key."""
+        """Returns the JSON path of a key."""
         return f"{self._path}.{key}" if self._path else key
 
     def fail(self, key: str, why: str) -> InvalidConfig:
@@ -55,7 +55,7 @@ class ConfigReader:
         return value
 
     def text(self, key: str, otherwise: Any = _MISSING) -> str:
-        """Return a string without NUL."""
+        """Returns a string without NUL."""
         value: str = self._get(key, str, "a string", otherwise)
         if "\0" in value:
             raise self.fail(key, "must not contain a NUL character")
@@ -73,7 +73,7 @@ class ConfigReader:
         return bool(self._get(key, bool, "true or false", otherwise))
 
     def texts(self, key: str, limit: int = 4096) -> list[str]:
-        """Return a list of strings, empty when absent."""
+        """Returns a list of strings, empty when absent."""
         value: list[Any] = self._get(key, (list, tuple), "a list", [])
         if len(value) > limit:
             raise self.fail(key, f"has {len(value)} entries; the limit is {limit}")
@@ -83,7 +83,7 @@ class ConfigReader:
         return list(value)
 
     def integers(self, key: str, low: int, high: int, limit: int = 65536) -> list[int]:
-        """Return a list of integers within bounds, empty when absent."""
+        """Returns a list of integers within bounds, empty when absent."""
         value: list[Any] = self._get(key, (list, tuple), "a list", [])
         if len(value) > limit:
             raise self.fail(key, f"has {len(value)} entries; the limit is {limit}")
@@ -93,7 +93,7 @@ class ConfigReader:
         return list(value)
 
     def text_map(self, key: str) -> dict[str, str]:
-        """Return a map of strings, empty when absent."""
+        """Returns a map of strings, empty when absent."""
         value: Mapping[str, Any] = self._get(key, Mapping, "an object", {})
         for name, entry in value.items():
             if not isinstance(entry, str):
@@ -101,11 +101,11 @@ class ConfigReader:
         return dict(value)
 
     def reader(self, key: str) -> ConfigReader:
-        """Return the object under key (empty when absent)."""
+        """Returns the object under key (empty when absent)."""
         return ConfigReader(self._get(key, Mapping, "an object", {}), self.where(key), self._unknown)
 
     def readers(self, key: str, limit: int = 1024) -> list[ConfigReader]:
-        """Return the list of objects under key (empty when absent)."""
+        """Returns the list of objects under key (empty when absent)."""
         value: list[Any] = self._get(key, (list, tuple), "a list", [])
         if len(value) > limit:
             raise self.fail(key, f"has {len(value)} entries; the limit is {limit}")

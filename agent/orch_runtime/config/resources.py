@@ -18,7 +18,7 @@ _THROTTLES = {
 
 
 def _device_rules(resources: ConfigReader) -> list[str]:
-    """Return rules as "allow c 1:3 rwm" / "deny a *:* rwm", in the order given."""
+    """Returns rules as "allow c 1:3 rwm" / "deny a *:* rwm", in the order given."""
     rules: list[str] = []
     for rule in resources.readers("devices"):
         kind = rule.text("type", "a") or "a"

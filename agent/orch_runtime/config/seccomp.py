@@ -96,7 +96,7 @@ def _comparisons(rule: ConfigReader) -> list[list[_Comparison]]:
     for entry in rule.readers("args", 64):
         operator = entry.text("op")
         if operator not in _OPERATORS:
-            raise entry.fail("op", f"{operator!r} is none of {', '.join(_OPERATORS)}")
+            raise entry.fail("op", f"{operator!r} is not one of {', '.join(_OPERATORS)}")
         index = entry.integer("index", 0, 5)
         value, second = entry.integer("value", 0, _U64), entry.integer("valueTwo", 0, _U64, 0)
         found.append(_Comparison(index, _OPERATORS[operator], value, second))

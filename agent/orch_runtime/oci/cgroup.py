@@ -53,7 +53,7 @@ class ContainerCgroup:
         self._is_alone = False
         self.backend: CgroupBackend
         if not path:
-            from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- hardly any container is without
+            from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- rarely needed
 
             self._name = "container"
             self.backend = NoCgroups()
@@ -71,7 +71,7 @@ class ContainerCgroup:
         self.backend.create(self._name)
         cpuset = self.folder("cpuset")
         if self.backend.version == 1 and cpuset:
-            from orch_runtime.cgroups.v1 import fill_cpuset  # noqa: PLC0415 -- loaded already, where this is so
+            from orch_runtime.cgroups.v1 import fill_cpuset  # noqa: PLC0415 -- v1 only
 
             fill_cpuset(cpuset, cpuset.removesuffix(self.path))
 
@@ -125,7 +125,7 @@ class ContainerCgroup:
         return self.backend.oom_kills(self._name)
 
     def watch_oom(self) -> int:
-        """Return an eventfd that becomes readable when memory runs out, or -1 (on v2)."""
+        """Returns an eventfd that becomes readable when memory runs out, or -1 (on v2)."""
         return self.backend.watch_oom(self._name) if self.backend.version == 1 else -1
 
     def kill(self) -> None:

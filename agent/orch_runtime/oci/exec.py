@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 
 from orch_kernel import process as kernel
@@ -137,7 +137,7 @@ def _await_program(channel: _socket.socket, request: ExecRequest, record: Contai
     """Waits for the channel to close on execve, and raises any error that the child reports instead."""
     data, rights, _, _ = channel.recvmsg(65536, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
     if rights:
-        from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
+        from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- rarely needed
 
         hand_on(rights, request.seccomp_config, record, pid)
         data = channel.recv(65536)

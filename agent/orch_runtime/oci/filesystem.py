@@ -12,9 +12,9 @@ import stat
 
 from orch_kernel import KernelError, mounts, process
 from orch_kernel.user_namespace import in_user_namespace
-from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.rootfs import make_device, make_readonly, open_existing
 from orch_runtime.child.stage import default_devices, default_links, open_host_device
+from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def open_bind(mount: OciMount, spec: ContainerSpec) -> int:
     """Opens a bind mount's source as a detached tree, idmapped if requested."""
     tree = _bind_tree(mount)
     if mount.idmap:
-        from orch_runtime.id_maps import open_mapped_namespace  # noqa: PLC0415 -- hardly any mount asks for it
+        from orch_runtime.id_maps import open_mapped_namespace  # noqa: PLC0415 -- rarely needed
 
         users, groups = mount.uid_maps or spec.uid_maps, mount.gid_maps or spec.gid_maps
         if not users:
@@ -96,7 +96,7 @@ def open_ahead(spec: ContainerSpec) -> dict[int, int]:
 
 def _open_dev(mount: OciMount, spec: ContainerSpec) -> int:
     """Creates and populates /dev for a container with a user namespace, inside which mknod is denied."""
-    from orch_runtime.id_maps import outside_id  # noqa: PLC0415 -- most containers have the host's users
+    from orch_runtime.id_maps import outside_id  # noqa: PLC0415 -- user namespaces only
 
     tree = mounts.detached_filesystem(
         "tmpfs", [("source", mount.source), *mount.options], mount.set_attributes & ~_NODEV
@@ -238,7 +238,7 @@ def mount_all(
         else:
             tree = open_bind(mount, spec) if mount.kind == "bind" else _filesystem(mount, root_fd)
         if mount.copy_up:
-            from orch_runtime.oci.copy_up import copy_up  # noqa: PLC0415 -- hardly any mount asks for it
+            from orch_runtime.oci.copy_up import copy_up  # noqa: PLC0415 -- rarely needed
 
             copy_up(root_fd, mount.target, tree)
         _attach(tree, mount, root_fd)
@@ -247,7 +247,7 @@ def mount_all(
 
 
 def _wanted_devices(spec: ContainerSpec) -> dict[str, tuple[Any, ...]]:
-    """Return devices as (path, mode, major, minor, uid, gid), by path."""
+    """Returns devices as (path, mode, major, minor, uid, gid), by path."""
     wanted: dict[str, tuple[Any, ...]] = {
         f"/dev/{name}": (f"/dev/{name}", stat.S_IFCHR | 0o666, major, minor, 0, 0)
         for name, major, minor in default_devices()

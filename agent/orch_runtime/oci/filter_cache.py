@@ -59,7 +59,7 @@ def filter_of(document: Mapping[str, object], root: str) -> tuple[bytes, int]:
     folder, name = f"{root}/{_FOLDER}", _key(document)
     found = _read(f"{folder}/{name}")
     if found is None:
-        from orch_runtime.config.seccomp import compile_filter  # noqa: PLC0415 -- mostly it is there already
+        from orch_runtime.config.seccomp import compile_filter  # noqa: PLC0415 -- cache misses only
 
         found = compile_filter(document, may_notify=True)
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
 import time
 

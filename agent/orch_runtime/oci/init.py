@@ -10,16 +10,16 @@ is executed.
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
+import stat
 import sys
 
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_runtime.child import execute, identity
-from orch_runtime.child.failure import SetupFailed
 from orch_runtime.child.steps import join_cgroups, keep_only, loopback_up, set_names, set_sysctls
-from orch_runtime.errors import StartFailed
+from orch_runtime.errors import SetupFailed, StartFailed
 from orch_runtime.oci import filesystem, program
 from orch_runtime.oci.config.spec import CLONE_NEWTIME, NAMESPACES, ContainerSpec
 from orch_runtime.values import read_json, value, write_json
@@ -167,8 +167,6 @@ def _open_terminal(setup: Setup) -> list[int]:
 
 def give_streams(uid: int, gid: int) -> None:
     """Makes the user the owner of standard streams that are pipes or sockets, so that /dev/stdout can be opened."""
-    import stat  # noqa: PLC0415 -- keeps the names of this file few
-
     for fd in range(3):
         mode = os.fstat(fd).st_mode
         if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 import pwd
 import time
@@ -180,7 +180,7 @@ class Launcher:
         self.config, self._config_text = read_config(request.config_path)
         self.spec = read_spec(self.config, request.bundle)
         if "user" in self.spec.new_namespaces and not self.spec.uid_maps:
-            from orch_runtime.id_maps import default_maps  # noqa: PLC0415 -- most containers have the host's users
+            from orch_runtime.id_maps import default_maps  # noqa: PLC0415 -- user namespaces only
 
             self.spec = replace(self.spec, uid_maps=default_maps("uid_map"), gid_maps=default_maps("gid_map"))
         if not os.path.isdir(self.spec.rootfs):
@@ -246,7 +246,7 @@ class Launcher:
             with open(descriptor, "w", encoding="utf-8") as file:
                 file.write(self._config_text)
             if self._request.notify:
-                from orch_runtime.oci.notify import with_notification  # noqa: PLC0415 -- service managers alone ask
+                from orch_runtime.oci.notify import with_notification  # noqa: PLC0415 -- rarely needed
 
                 self.spec = with_notification(self.spec, folder, self._request.notify)
             self._cgroup = self._open_cgroup()
@@ -324,12 +324,12 @@ class Launcher:
         for tree in ahead.values():
             os.close(tree)
         if "user" in self.spec.new_namespaces:
-            from orch_runtime.id_maps import write_maps  # noqa: PLC0415 -- most containers have the host's users
+            from orch_runtime.id_maps import write_maps  # noqa: PLC0415 -- user namespaces only
 
             write_maps(self.pid, self.spec.uid_maps, self.spec.gid_maps)
         _set_oom_score(self.pid, self.spec.process.oom_score_adj)
         if self.spec.network_devices:
-            from orch_runtime.oci.network_devices import move_devices  # noqa: PLC0415 -- hardly any config has them
+            from orch_runtime.oci.network_devices import move_devices  # noqa: PLC0415 -- rarely needed
 
             move_devices(self.spec.network_devices, self.pid)
         ours.send(init.MAPPED)
@@ -344,7 +344,7 @@ class Launcher:
                 run_hooks(self.spec.hooks[stage], state, stage)
         ours.send(init.GO + state)
         if setup.shared_mounts >= 0:
-            from orch_runtime.oci.mount_holder import hold_mounts  # noqa: PLC0415 -- hardly any container shares them
+            from orch_runtime.oci.mount_holder import hold_mounts  # noqa: PLC0415 -- rarely needed
 
             hold_mounts(ours, self.pid)
             receive(ours)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 import time
 
@@ -36,7 +36,7 @@ def hooks_of(store: StateDirectory, record: ContainerRecord, stage: str) -> tupl
 
 
 def _hand_on_listener(store: StateDirectory, record: ContainerRecord, rights: Sequence[tuple[int, int, bytes]]) -> None:
-    from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- hardly any filter has a listener
+    from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- rarely needed
 
     try:
         hand_on(rights, store.config(record.id)["linux"]["seccomp"], record, record.pid)
@@ -91,7 +91,7 @@ def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool
     host_socket = os.environ.get("NOTIFY_SOCKET", "")
     listener = None
     if host_socket:
-        from orch_runtime.oci import notify  # noqa: PLC0415 -- service managers alone ask
+        from orch_runtime.oci import notify  # noqa: PLC0415 -- rarely needed
 
         listener = notify.listen(store.folder(record.id))
     _await_program(store, record)

@@ -2,12 +2,12 @@
 
 Such a container's root is a detached mount tree. Recent kernels (seen on 7.3) disconnect the mounts of that tree when
 the descriptor from open_tree(2) is closed, so the container would lose /proc, /dev and its volumes. The container's
-program must not inherit the descriptor, so a process outside holds it until the container's first process exits.
+program must not inherit the descriptor, so a process outside holds it until the container's init process exits.
 """
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 import select
 import sys

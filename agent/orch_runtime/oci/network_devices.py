@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import errno
 import os
 import struct

@@ -6,7 +6,7 @@ forwarded to the host.
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 import select
 
@@ -28,7 +28,7 @@ def with_notification(spec: ContainerSpec, state_folder: str, host_socket: str) 
     """Creates the notification directory and returns the spec with its mount and NOTIFY_SOCKET added."""
     source = f"{state_folder}/{FOLDER}"
     os.mkdir(source, 0o755)
-    os.chmod(source, 0o755)  # noqa: S103 -- the program may be any user, and sees no more of the state folder
+    os.chmod(source, 0o755)  # noqa: S103 -- the program may run as any user
     # An abstract socket has no path to reuse.
     target = host_socket if host_socket.startswith("/") else "/run/notify"
     # Mount the host directory read-only. The container can still send to the socket.
@@ -48,7 +48,7 @@ def listen(state_folder: str) -> _socket.socket | None:
     folder_fd = os.open(f"{state_folder}/{FOLDER}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
     listener.bind(f"/proc/self/fd/{folder_fd}/{_SOCKET}")
-    os.chmod(f"/proc/self/fd/{folder_fd}/{_SOCKET}", 0o777)  # noqa: S103 -- the program may be any user
+    os.chmod(f"/proc/self/fd/{folder_fd}/{_SOCKET}", 0o777)  # noqa: S103 -- the program may run as any user
     os.close(folder_fd)
     return listener
 

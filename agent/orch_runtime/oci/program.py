@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 import resource
 import stat
@@ -11,8 +11,8 @@ import struct
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_runtime.child import execute, identity
-from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 from orch_runtime.child.steps import load_no_more_modules
+from orch_runtime.errors import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ def drop_missing_capabilities(spec: ProcessSpec) -> list[str]:
     masks["effective"] &= held
     masks["inheritable"] &= held
     masks["ambient"] &= held
-    from orch_runtime.capabilities import NUMBERS  # noqa: PLC0415 -- for the message only; the host's files are there
+    from orch_runtime.capabilities import NUMBERS  # noqa: PLC0415 -- runs before the root changes
 
     names = ", ".join(name for name, number in NUMBERS.items() if missing >> number & 1)
     return [f"process.capabilities: this runtime does not hold {names} itself, so it cannot grant them"]

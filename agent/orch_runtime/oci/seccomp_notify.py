@@ -6,12 +6,12 @@ because `listenerPath` is reachable only from the host.
 
 from __future__ import annotations
 
-import _socket  # the C module: see child.steps
+import _socket  # the C module: `socket` is slow to import
 import os
 import struct
 
 from orch_runtime.errors import StartFailed
-from orch_runtime.oci.cli.main import SPEC_VERSION
+from orch_runtime.oci import SPEC_VERSION
 from orch_runtime.oci.state import ContainerRecord, oci_state
 from orch_runtime.values import write_json
 

@@ -87,7 +87,7 @@ class StateDirectory:
         self.root = root
 
     def folder(self, container_id: str) -> str:
-        """Return the container's folder; it need not exist."""
+        """Returns the container's folder; it need not exist."""
         return f"{self.root}/{check_id(container_id)}"
 
     def make(self, container_id: str) -> str:
@@ -115,7 +115,7 @@ class StateDirectory:
         os.rename(temporary, f"{folder}/{STATE_FILE}")
 
     def load(self, container_id: str) -> ContainerRecord:
-        """Read the state file.
+        """Reads the state file.
 
         Raises:
             ContainerNotFound: there is no such container.
@@ -133,7 +133,7 @@ class StateDirectory:
         return document
 
     def remove(self, container_id: str) -> None:
-        """Remove the container's folder."""
+        """Removes the container's folder."""
         folder = self.folder(container_id)
         try:
             for entry in os.scandir(folder):
@@ -148,7 +148,7 @@ class StateDirectory:
             return
 
     def all(self) -> list[ContainerRecord]:
-        """Return every container, oldest first."""
+        """Returns every container, oldest first."""
         found = []
         for name in os.listdir(self.root) if os.path.isdir(self.root) else ():
             try:
@@ -166,7 +166,7 @@ class StateDirectory:
 
 
 def oci_state(record: ContainerRecord, status: str) -> dict[str, Any]:
-    """Return the state object of the OCI runtime specification (runtime.md, "State")."""
+    """Returns the state object of the OCI runtime specification (runtime.md, "State")."""
     state: dict[str, Any] = {
         "ociVersion": record.oci_version,
         "id": record.id,

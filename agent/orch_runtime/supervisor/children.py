@@ -258,10 +258,6 @@ class ChildPool:
 
         self._loop.after(delay_s, look)
 
-    def seed(self, stages: list[StagePlan], stage_key: str) -> None:
-        """Say which stages to prepare before any request has come."""
-        self._stages, self._stage_key = stages, stage_key
-
     def discard(self, child: Child) -> None:
         """Kills a child that will not become a container, and removes its cgroup."""
         self._loop.forget(child.channel.fileno())

@@ -140,7 +140,7 @@ class RunningCommand:
 class KeptCommand(RunningCommand):
     """A command with its own streams, whose exit is reported through the exit journal."""
 
-    def __init__(  # noqa: PLR0917 -- as its parent
+    def __init__(  # noqa: PLR0917 -- extends the base signature
         self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done, directory: str
     ) -> None:
         super().__init__(engine, pid, pidfd, status, done)

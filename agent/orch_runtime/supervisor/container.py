@@ -159,7 +159,7 @@ class Container:
         replace_file(f"{self.directory}/state.json", self._persistent()[:-1] + b',"request":' + request + b"}")
 
     def save(self) -> None:
-        """Write status.json."""
+        """Writes status.json."""
         replace_file(f"{self.directory}/status.json", self._persistent())
 
     def forget_files(self) -> None:

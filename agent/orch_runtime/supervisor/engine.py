@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import json
 import marshal
 import os
 import time
 import zlib
 
-from orch_kernel import KernelError
+from orch_kernel import KernelError, fdstore
 from orch_kernel.descriptors import pidfd_send_signal
 from orch_runtime import names
 from orch_runtime.cgroups.changing import change_limits
 from orch_runtime.child.container import START, START_ERROR_FILE
-from orch_runtime.child.failure import CANNOT_EXECUTE, NOT_FOUND
 from orch_runtime.errors import (
+    CANNOT_EXECUTE,
+    NOT_FOUND,
     ContainerExists,
     ContainerNotFound,
     InvalidConfig,
@@ -28,7 +29,6 @@ from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
-from orch_runtime.supervisor.handover import END_PREFIX
 from orch_runtime.supervisor.launch import check_plan, hand_over, restrict_mknod
 from orch_runtime.supervisor.logs import LogPump
 
@@ -47,7 +47,7 @@ MAX_QUEUED = 4096
 
 
 def unix_ms() -> int:
-    """Return the time in Unix milliseconds."""
+    """Returns the time in Unix milliseconds."""
     return time.time_ns() // 1_000_000
 
 
@@ -78,14 +78,14 @@ class Supervisor:
     # ---- lookup ----
 
     def get(self, container_id: object) -> Container:
-        """Return a container by id."""
+        """Returns a container by ID."""
         container = self.containers.get(container_id) if isinstance(container_id, str) else None
         if container is None:
             raise ContainerNotFound(f"no container {container_id!r}; use `list` to see all containers")
         return container
 
     def alive(self) -> list[Container]:
-        """Return the containers that have processes."""
+        """Returns the containers that have processes."""
         return [entry for entry in self.containers.values() if entry.status != names.STATUS_EXITED]
 
     # ---- create and start ----
@@ -162,7 +162,7 @@ class Supervisor:
             container.log = LogPump(
                 self.loop, self.scratch, readers, container.log_options, has_terminal=container.has_terminal
             )
-            self.store.put(f"log:{container.id}", readers)
+            self.store.put(names.LOG_PREFIX + container.id, readers)
         rules = plan["limits"].get("devices", [])
         others: LimitsPlan = {key: value for key, value in plan["limits"].items() if key != "devices"}  # type: ignore[assignment]
         container.warnings = self.cgroups.set_limits(child.cgroup, others)
@@ -188,7 +188,7 @@ class Supervisor:
 
     def _hold_input(self, container: Container, fd: int) -> None:
         container.input_fd = fd
-        self.store.put(f"input:{container.id}", [fd])
+        self.store.put(names.INPUT_PREFIX + container.id, [fd])
 
     def _complete(self, container: Container, rules: list[str], then: Callable[[], None]) -> None:
         child = container.child
@@ -209,7 +209,7 @@ class Supervisor:
         """Commits the container by writing its state file, then releases the child if `start` is set."""
         if not start:
             assert container.child is not None
-            self.store.put(f"control:{container.id}", [container.child.channel.fileno()])
+            self.store.put(names.CONTROL_PREFIX + container.id, [container.child.channel.fileno()])
             container.status = names.STATUS_CREATED
             container.commit(request)
             container.status = names.STATUS_CREATING
@@ -297,7 +297,7 @@ class Supervisor:
             # The child has already exited. The channel's handler reports the reason.
             return
         finally:
-            self.store.drop(f"control:{container.id}")
+            self.store.drop(names.CONTROL_PREFIX + container.id)
 
     # ---- exits ----
 
@@ -310,7 +310,7 @@ class Supervisor:
             self.on_other_exit(pid, start, status)
 
     def read_exits(self) -> None:
-        """Apply the new entries of the exit journal."""
+        """Applies the new entries of the exit journal."""
         try:
             entries = self.journal.read()
         except OSError as error:
@@ -321,8 +321,6 @@ class Supervisor:
             self.apply_exit(*entry)
         offset = self.journal.consumed()
         if offset and not self._states.waiting:
-            from orch_kernel import fdstore  # noqa: PLC0415 -- once per thousand exits
-
             fdstore.send(self.store.channel, {"op": "consumed", "offset": offset})
 
     def on_exit(self, container: Container, status: int | None, when_unix_ms: int) -> None:
@@ -370,16 +368,16 @@ class Supervisor:
             os.close(container.pidfd)
             container.pidfd = -1
         if container.is_orphan:
-            self.store.drop(f"{END_PREFIX}{container.id}")
+            self.store.drop(names.PIDFD_PREFIX + container.id)
         if container.oom_fd >= 0:
             self.loop.forget(container.oom_fd)
             os.close(container.oom_fd)
             container.oom_fd = -1
         if container.pipes:
-            self.store.drop(f"log:{container.id}")
+            self.store.drop(names.LOG_PREFIX + container.id)
             container.pipes = []
         if container.input_fd >= 0:
-            self.store.drop(f"input:{container.id}")
+            self.store.drop(names.INPUT_PREFIX + container.id)
             os.close(container.input_fd)
             container.input_fd = -1
         if container.cgroup:
@@ -392,7 +390,7 @@ class Supervisor:
         if container.log is not None:
             container.log.finish()
         self._release(container)
-        self.store.drop(f"control:{container.id}")
+        self.store.drop(names.CONTROL_PREFIX + container.id)
         container.forget_files()
         self.containers.pop(container.id, None)
 

@@ -20,7 +20,7 @@ class ExitJournal:
         self._offset = 0
 
     def read(self) -> list[tuple[int, int, int, int]]:
-        """Return the new entries as (pid, start time, status, unix ms)."""
+        """Returns the new entries as (pid, start time, status, unix ms)."""
         entries: list[tuple[int, int, int, int]] = []
         while True:
             if self._fd < 0:
@@ -54,5 +54,5 @@ class ExitJournal:
                     entries.append((pid, start, status, when))
 
     def consumed(self) -> int:
-        """Return the offset to report to the keeper, or 0 while the journal is small."""
+        """Returns the offset to report to the keeper, or 0 while the journal is small."""
         return self._offset if self._offset >= JOURNAL_CONSUME_BYTES else 0

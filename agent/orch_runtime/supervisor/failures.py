@@ -10,6 +10,6 @@ RETRY_S = 0.5
 
 
 def log_failure(text: str, error: BaseException) -> None:
-    """Write a failure to the keeper's log."""
+    """Writes a failure to the keeper's log."""
     kind = "" if isinstance(error, (RuntimeFailure, KernelError)) else f"{type(error).__name__}: "
     log(ERROR, f"supervisor: {text}: {kind}{error}")

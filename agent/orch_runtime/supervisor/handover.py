@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from orch_runtime.supervisor.engine import Supervisor
 
-END_PREFIX = "end:"
 _SOCKET_NAME = "estate.sock"
 _TAKEN = b"taken"
 _ANSWER_S = 10.0
@@ -47,13 +46,13 @@ def leave_estate(engine: Supervisor) -> NoReturn:
 def _held(engine: Supervisor) -> Iterator[tuple[str, list[int]]]:
     for container in engine.alive():
         if container.pidfd >= 0:
-            yield f"{END_PREFIX}{container.id}", [container.pidfd]
+            yield names.PIDFD_PREFIX + container.id, [container.pidfd]
         if container.input_fd >= 0:
-            yield f"input:{container.id}", [container.input_fd]
+            yield names.INPUT_PREFIX + container.id, [container.input_fd]
         if container.log is not None and len(container.log.descriptors) == len(container.pipes):
-            yield f"log:{container.id}", container.log.descriptors
+            yield names.LOG_PREFIX + container.id, container.log.descriptors
         if container.status == names.STATUS_CREATED and container.child is not None:
-            yield f"control:{container.id}", [container.child.channel.fileno()]
+            yield names.CONTROL_PREFIX + container.id, [container.child.channel.fileno()]
 
 
 def _hold(path: str, held: dict[str, list[int]]) -> None:
@@ -69,14 +68,14 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
     _close_all_but({0, 1, 2, listener.fileno(), *(fd for descriptors in held.values() for fd in descriptors)})
     lives = select.poll()
     for name, descriptors in held.items():
-        if name.startswith(END_PREFIX):
+        if name.startswith(names.PIDFD_PREFIX):
             lives.register(descriptors[0], select.POLLIN)
     listener.settimeout(_KEPT_S)
     while True:
         try:
             heir, _ = listener.accept()
         except TimeoutError:
-            if len(lives.poll(0)) == sum(name.startswith(END_PREFIX) for name in held):
+            if len(lives.poll(0)) == sum(name.startswith(names.PIDFD_PREFIX) for name in held):
                 return
             continue
         with heir:

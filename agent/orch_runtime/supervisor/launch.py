@@ -8,8 +8,9 @@ import resource
 
 from orch_kernel import KernelError
 from orch_runtime.capabilities import NUMBERS
+from orch_runtime.config.parts import IdMap
 from orch_runtime.errors import InvalidConfig, SupervisorRefused
-from orch_runtime.id_maps import IdMap, open_mapped_namespace
+from orch_runtime.id_maps import open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
 
@@ -56,7 +57,7 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
 
 
 def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
-    """Remove CAP_MKNOD where no device rules would stop the process from opening the host's disks with it.
+    """Removes CAP_MKNOD where no device rules would stop the process from opening the host's disks with it.
 
     A process with CAP_SYS_ADMIN keeps it: it can mount the host's devices anyway.
     """

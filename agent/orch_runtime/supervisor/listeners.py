@@ -12,57 +12,15 @@ import socket
 
 from orch_runtime import names
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
+from orch_runtime.supervisor.logs import AttachedClient
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from orch_kernel.loop import Loop
     from orch_runtime.supervisor.container import Container
     from orch_runtime.supervisor.engine import Supervisor
 
 MAX_LISTENERS = 64
 _PREFIX = "attach:"
-
-
-class AttachedClient:
-    """An attached client. If it reads too slowly, output is dropped with a notice, so the container never blocks."""
-
-    def __init__(self, loop: Loop, descriptors: list[int], on_gone: Callable[[AttachedClient], None]) -> None:
-        self._loop = loop
-        self._descriptors = dict(zip(("stdout", "stderr"), descriptors, strict=False))
-        self._on_gone = on_gone
-        self._left_out = 0
-        for fd in descriptors:
-            os.set_blocking(fd, False)
-            # With an empty mask, epoll still reports that the read end was closed.
-            loop.watch(fd, lambda _events: self.close(), 0)
-
-    def give(self, stream: str, data: bytes) -> None:
-        """Forwards container output to the client."""
-        fd = self._descriptors.get(stream, -1)
-        if fd < 0:
-            return
-        try:
-            if self._left_out:
-                os.write(
-                    fd, f"\r\n[orch: {self._left_out} bytes dropped because the client read too slowly]\r\n".encode()
-                )
-                self._left_out = 0
-            self._left_out = len(data) - os.write(fd, data)
-        except BlockingIOError:
-            self._left_out += len(data)
-        except OSError:
-            self.close()
-
-    def close(self) -> None:
-        """Detaches the client, which can still read any buffered output."""
-        descriptors, self._descriptors = self._descriptors, {}
-        for fd in descriptors.values():
-            self._loop.forget(fd)
-            os.close(fd)
-        if descriptors:
-            self._on_gone(self)
 
 
 def _listen(engine: Supervisor, container: Container, name: str, descriptors: list[int]) -> None:

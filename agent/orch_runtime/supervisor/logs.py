@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from orch_kernel.loop import Loop
-    from orch_runtime.supervisor.listeners import AttachedClient
 
 LINE_BYTES = 16384
 _READ_BYTES = 65536
@@ -87,14 +86,14 @@ class LogFile:
                 return
 
     def close(self) -> None:
-        """Close the file; the next write opens it again."""
+        """Closes the file; the next write opens it again."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 def timestamp() -> str:
-    """Return the time in RFC 3339 with nanoseconds, as Docker writes it."""
+    """Returns the time in RFC 3339 with nanoseconds, as Docker writes it."""
     now = time.time_ns()
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now // 1_000_000_000))}.{now % 1_000_000_000:09d}Z"
 
@@ -119,6 +118,46 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
         records.append(data[position:stop])
         position = stop
     return records, position
+
+
+class AttachedClient:
+    """An attached client. If it reads too slowly, output is dropped with a notice, so the container never blocks."""
+
+    def __init__(self, loop: Loop, descriptors: list[int], on_gone: Callable[[AttachedClient], None]) -> None:
+        self._loop = loop
+        self._descriptors = dict(zip(("stdout", "stderr"), descriptors, strict=False))
+        self._on_gone = on_gone
+        self._left_out = 0
+        for fd in descriptors:
+            os.set_blocking(fd, False)
+            # With an empty mask, epoll still reports that the read end was closed.
+            loop.watch(fd, lambda _events: self.close(), 0)
+
+    def give(self, stream: str, data: bytes) -> None:
+        """Forwards container output to the client."""
+        fd = self._descriptors.get(stream, -1)
+        if fd < 0:
+            return
+        try:
+            if self._left_out:
+                os.write(
+                    fd, f"\r\n[orch: {self._left_out} bytes dropped because the client read too slowly]\r\n".encode()
+                )
+                self._left_out = 0
+            self._left_out = len(data) - os.write(fd, data)
+        except BlockingIOError:
+            self._left_out += len(data)
+        except OSError:
+            self.close()
+
+    def close(self) -> None:
+        """Detaches the client, which can still read any buffered output."""
+        descriptors, self._descriptors = self._descriptors, {}
+        for fd in descriptors.values():
+            self._loop.forget(fd)
+            os.close(fd)
+        if descriptors:
+            self._on_gone(self)
 
 
 class LogPump:

@@ -16,7 +16,6 @@ from orch_runtime.supervisor.container import Container, load_container
 from orch_runtime.supervisor.engine import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
-from orch_runtime.supervisor.handover import END_PREFIX
 from orch_runtime.supervisor.listeners import restore as restore_listeners
 from orch_runtime.supervisor.logs import LogPump
 
@@ -76,7 +75,7 @@ def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int]
     engine.cgroups.adopt(container.cgroup, container.pid)
     engine.by_pid[container.pid] = container
     container.oom_fd = engine.cgroups.watch_oom(container.cgroup)
-    engine._watch_oom(container)  # noqa: SLF001 -- recovery is the engine's other half
+    engine._watch_oom(container)
     if parent_of(container.pid) != os.getppid():
         _watch_orphan(engine, container)
     _restore_control(engine, container)
@@ -84,7 +83,7 @@ def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int]
 
 def _restore_pidfd(engine: Supervisor, container: Container) -> int:
     """Returns the stored pidfd of an orphaned container, or opens a new one. Returns -1 if the process is gone."""
-    restored = engine.store.restored.pop(f"{END_PREFIX}{container.id}", None)
+    restored = engine.store.restored.pop(names.PIDFD_PREFIX + container.id, None)
     if restored is not None:
         return restored[0]
     try:
@@ -99,7 +98,7 @@ def _restore_pidfd(engine: Supervisor, container: Container) -> int:
 
 def _restore_control(engine: Supervisor, container: Container) -> None:
     """Restores a created container's control channel, or resends a start message that may have been lost."""
-    restored = engine.store.restored.pop(f"control:{container.id}", None)
+    restored = engine.store.restored.pop(names.CONTROL_PREFIX + container.id, None)
     if restored is None:
         return
     channel = socket.socket(fileno=restored[0])
@@ -109,38 +108,38 @@ def _restore_control(engine: Supervisor, container: Container) -> None:
         except OSError:
             pass
         channel.close()
-        engine.store.drop(f"control:{container.id}")
+        engine.store.drop(names.CONTROL_PREFIX + container.id)
         return
     child = Child(container.pid, container.pidfd, channel, container.cgroup)
     child.prepared = child.ready = True
-    child.on_change = lambda: engine._on_child(container)  # noqa: SLF001
+    child.on_change = lambda: engine._on_child(container)
     container.child = child
 
     def on_ready(_events: int) -> None:
         child.read()
-        engine._on_child(container)  # noqa: SLF001
+        engine._on_child(container)
 
     engine.loop.watch(channel.fileno(), on_ready)
 
 
 def _restore_log(engine: Supervisor, container: Container) -> LogPump | None:
-    descriptors = engine.store.restored.pop(f"log:{container.id}", None)
+    descriptors = engine.store.restored.pop(names.LOG_PREFIX + container.id, None)
     if descriptors is None:
         descriptors = _reopen_pipes(engine, container, container.pipes, os.O_RDONLY)
         if not descriptors:
             return None
-        engine.store.put(f"log:{container.id}", descriptors)
+        engine.store.put(names.LOG_PREFIX + container.id, descriptors)
     return LogPump(engine.loop, engine.scratch, descriptors, container.log_options, has_terminal=container.has_terminal)
 
 
 def _restore_input(engine: Supervisor, container: Container) -> None:
     """Restores the write end of a container's input. Unlike a pipe, a terminal master cannot be reopened."""
-    held = engine.store.restored.pop(f"input:{container.id}", None)
+    held = engine.store.restored.pop(names.INPUT_PREFIX + container.id, None)
     if held is None:
         held = _reopen_pipes(engine, container, [container.input_pipe], os.O_WRONLY) if container.input_pipe else []
         if not held:
             return
-        engine.store.put(f"input:{container.id}", held)
+        engine.store.put(names.INPUT_PREFIX + container.id, held)
     container.input_fd = held[0]
     if container.has_terminal and container.log is not None:
         container.log.follow_terminal(held[0])
@@ -195,7 +194,7 @@ def _watch_orphan(engine: Supervisor, container: Container) -> None:
     """Watches a container whose keeper died. Its exit is not journaled, so it is read from the pidfd (Linux 6.15)."""
     pidfd = container.pidfd
     container.is_orphan = True
-    engine.store.put(f"{END_PREFIX}{container.id}", [pidfd])
+    engine.store.put(names.PIDFD_PREFIX + container.id, [pidfd])
 
     def on_end(_events: int) -> None:
         status = _zombie_status(container.pid)

@@ -164,7 +164,7 @@ class SupervisorServer:
         connection.send({"seq": seq, "error": content})
 
     def publish(self, event: dict[str, object]) -> None:
-        """Send an event to every subscriber."""
+        """Sends an event to every subscriber."""
         for connection in list(self.connections):
             if connection.subscribed:
                 connection.send(event)

@@ -1,4 +1,4 @@
-"""How many spare children a supervisor keeps."""
+"""Sizing of the supervisor's child pool."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from orch_runtime.supervisor.demand import CALM_S, MOST, REMEMBERED_S, StartRate
 LARGE = 1 << 40
 
 
-def test_a_burst_is_remembered_for_a_time() -> None:
-    """After many starts at once as many spares are kept, once it is calm; later the usual few again."""
+def test_pool_grows_temporarily_after_a_burst() -> None:
+    """After a burst, the pool grows to the size of the burst and later shrinks again."""
     demand = StartRate(4, LARGE)
     assert (demand.wanted(0.0), demand.changes_in(0.0)) == ((4, 4), None)
     for number in range(50):
@@ -24,8 +24,8 @@ def test_a_burst_is_remembered_for_a_time() -> None:
     assert (demand.wanted(over), demand.changes_in(over)) == ((4, 4), None)
 
 
-def test_its_bounds() -> None:
-    """Starts one after another are no burst; many are bounded; who wants no spares gets none."""
+def test_pool_size_limits() -> None:
+    """Sequential starts are not a burst, the pool size is capped, and a size of 0 disables the pool."""
     steady = StartRate(4, LARGE)
     for number in range(1000):
         steady.asked(number / 100)

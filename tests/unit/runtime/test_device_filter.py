@@ -1,4 +1,4 @@
-"""Rules about devices: what they mean, and that their BPF program says the same."""
+"""The semantics of device rules and of the BPF program compiled from them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _RULES = st.lists(
 
 
 def _allowed(rules: list[str], kind: str, major: int, minor: int, access: int) -> bool:
-    """Decide as the kernel's device controller of cgroup v1 does."""
+    """Evaluates the rules like the cgroup v1 device controller."""
     default, exceptions = settle_rules(rules)
     matching = [
         held
@@ -35,7 +35,7 @@ def _allowed(rules: list[str], kind: str, major: int, minor: int, access: int) -
 
 
 def _run(program: bytes, kind: int, major: int, minor: int, access: int) -> int:
-    """Execute the few instructions that such programs have."""
+    """Interprets the BPF instructions that device filters use."""
     context = {0: access << 16 | kind, 4: major, 8: minor}
     registers = [0] * 11
     position = 0
@@ -60,7 +60,7 @@ def _run(program: bytes, kind: int, major: int, minor: int, access: int) -> int:
 
 
 def test_later_rules_change_earlier_ones() -> None:
-    """A rule for all devices forgets what came before it; accesses to one device add up, and are taken away."""
+    """A rule for all devices clears earlier rules. Other rules add or remove access to a device."""
     rules = ["allow c 9:9 r", "deny a *:* rwm", "allow c 1:3 r", "allow c 1:3 w", "allow b *:* m", "deny b *:* m"]
     assert settle_rules(rules) == (False, {("c", 1, 3): 6})
 
@@ -68,7 +68,7 @@ def test_later_rules_change_earlier_ones() -> None:
 @given(
     _RULES, st.sampled_from("bc"), st.sampled_from([1, 5, 7]), st.sampled_from([1, 5, 7]), st.integers(1, 7)
 )  # fmt: skip
-def test_the_program_says_what_the_rules_say(rules: list[str], kind: str, major: int, minor: int, access: int) -> None:
-    """For any rules and any device the program answers as cgroup v1 would."""
+def test_program_matches_the_rules(rules: list[str], kind: str, major: int, minor: int, access: int) -> None:
+    """For any rules and device, the program gives the same result as cgroup v1."""
     answer = _run(assemble(rules), {"b": 1, "c": 2}[kind], major, minor, access)
     assert answer == int(_allowed(rules, kind, major, minor, access))

@@ -1,4 +1,4 @@
-"""The keeper's promises that hang on a moment: what is said in a ward's last one, and exits on a full disk."""
+"""Keeper edge cases: a managed process's last messages, and exits on a full disk."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ward() -> Ward:
 
 @pytest.fixture
 def watcher(tmp_path: Path, ward: Ward, monkeypatch: pytest.MonkeyPatch) -> Iterator[Keeper]:
-    """A keeper that shares this process, whose signals are given back."""
+    """A keeper in this process. Signal handlers are restored afterwards."""
     monkeypatch.setattr(keeper.process, "prctl", lambda *_: 0)
     before = {number: signal.getsignal(number) for number in (signal.SIGCHLD, signal.SIGTERM)}
     made = Keeper(str(tmp_path), [ward])
@@ -39,8 +39,8 @@ def watcher(tmp_path: Path, ward: Ward, monkeypatch: pytest.MonkeyPatch) -> Iter
             os.close(fd)
 
 
-def test_what_a_ward_stores_in_its_last_moment_is_kept(watcher: Keeper, ward: Ward) -> None:
-    """Descriptors that were on their way when the supervisor was killed are there for the next one."""
+def test_descriptors_in_flight_are_stored(watcher: Keeper, ward: Ward) -> None:
+    """Descriptors that were in flight when the supervisor was killed are available to the next one."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(0)
     ward.channel = ours
@@ -56,8 +56,8 @@ def test_what_a_ward_stores_in_its_last_moment_is_kept(watcher: Keeper, ward: Wa
     assert os.read(ward.stored["log:a"][0], 10) == b"x"
 
 
-def test_an_exit_waits_for_room(watcher: Keeper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the journal cannot be written the kernel keeps the exit; with room again it is told, and told once."""
+def test_exit_is_deferred_on_a_full_disk(watcher: Keeper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child stays unreaped while the journal is unwritable. Its exit is later recorded exactly once."""
     write = os.write
     monkeypatch.setattr(keeper.os, "write", lambda fd, data: write(fd, data[:5]) if fd == watcher.journal else 0)
     child = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 42"], {})

@@ -1,4 +1,4 @@
-"""What `tmpcopyup` copies."""
+"""The `tmpcopyup` mount option."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 from orch_runtime.oci.copy_up import copy_up
 
 
-def test_a_tree_is_copied_as_it_is(tmp_path: Path) -> None:
-    """Files, folders, links and pipes come with their permissions; a link is copied, not what it leads to."""
+def test_tree_is_copied_unchanged(tmp_path: Path) -> None:
+    """Files, directories, symlinks and FIFOs keep their permissions, and symlinks are not followed."""
     (tmp_path / "secret").write_text("of the host")
     source = tmp_path / "rootfs/var/lib"
     (source / "deep/er").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Compiled filters are kept, and only what can be used of what is kept."""
+"""The on-disk cache of compiled seccomp filters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _DOCUMENT = {"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir"]
 
 
 def test_a_filter_is_compiled_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The second container with a filter gets the first one's program; another filter gets its own."""
+    """An identical filter is served from the cache, and a different one is compiled separately."""
     first = filter_cache.filter_of(_DOCUMENT, str(tmp_path))
     assert first == seccomp.compile_filter(_DOCUMENT)
     other = filter_cache.filter_of({**_DOCUMENT, "flags": ["SECCOMP_FILTER_FLAG_LOG"]}, str(tmp_path))
@@ -23,8 +23,8 @@ def test_a_filter_is_compiled_once(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("spoiled", [b"", b"1234", b"12345"])
-def test_a_spoiled_file_is_not_used(tmp_path: Path, spoiled: bytes) -> None:
-    """What cannot be a filter, as a full disk leaves it, is made anew."""
+def test_damaged_file_is_ignored(tmp_path: Path, spoiled: bytes) -> None:
+    """A damaged cache file, such as one left by a full disk, is recompiled."""
     first = filter_cache.filter_of(_DOCUMENT, str(tmp_path))
     (file,) = (tmp_path / ".seccomp").iterdir()
     file.write_bytes(spoiled)

@@ -1,4 +1,4 @@
-"""What `create` makes of its config before anything is made."""
+"""How `create` interprets its config."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ from orch_runtime.oci.launch import cgroup_path
         ("machine.slice::x", "/x"),
     ],
 )
-def test_every_engines_way_to_name_a_group_is_understood(given: str, wanted: str) -> None:
-    """Paths are taken as they are; what is meant for systemd becomes a group beside its slices."""
+def test_cgroup_path_formats(given: str, wanted: str) -> None:
+    """Plain paths are used unchanged. A systemd-style name becomes a cgroup outside the slice."""
     assert cgroup_path(given, "c1") == wanted

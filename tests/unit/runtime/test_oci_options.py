@@ -1,4 +1,4 @@
-"""The OCI command line's flags, and the JSON and values it works with."""
+"""OCI command-line parsing, and the lightweight JSON and value helpers."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _JSON = st.recursive(
 )
 
 
-def test_flags_are_read_as_runc_and_crun_take_them() -> None:
-    """Values follow a flag or its `=`; short ones may stand together; what `exec` runs is left as it is."""
+def test_flags_are_parsed_like_runc_and_crun() -> None:
+    """Values follow a flag or `=`, short flags can be combined, and the arguments of `exec` are not parsed."""
     given_words = [
         "--root=/r",
         "--log-format",
@@ -58,8 +58,8 @@ def test_flags_are_read_as_runc_and_crun_take_them() -> None:
         (["list", "--format", "xml"], "--format is table or json"),
     ],
 )
-def test_wrong_usage_is_named(words: list[str], why: str) -> None:
-    """What cannot be understood is said, and nothing is done."""
+def test_usage_errors(words: list[str], why: str) -> None:
+    """An invalid command line is rejected with a specific message."""
     with pytest.raises(WrongUsage, match=why):
         parse(words)
 
@@ -72,16 +72,16 @@ def test_every_command_has_a_help_text() -> None:
 
 
 @given(_JSON)
-def test_json_is_json(document: object) -> None:
-    """What is written is what the standard library writes, and is read back."""
+def test_json_round_trip(document: object) -> None:
+    """The output matches the standard library's and parses back to the same value."""
     assert write_json(document) == json.dumps(document)
     assert write_json(document, "  ") == json.dumps(document, indent=2)
     assert read_json(write_json(document)) == document
 
 
 @given(st.text(alphabet='{}[]",:0123456789.eE+-truefalsn\\u \n', max_size=20))
-def test_what_is_no_json_is_refused(text: str) -> None:
-    """Texts are taken and refused as by the standard library."""
+def test_invalid_json_is_rejected(text: str) -> None:
+    """The parser accepts and rejects the same input as the standard library."""
     try:
         expected = json.loads(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Configs made wrong at random: the reader either takes them or names the place."""
+"""Fuzzes the config reader, which must accept a config or name the invalid field."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _VALUES = st.recursive(
 
 
 def _whole_config() -> dict[str, Any]:
-    """Return a config that has every part the reader knows."""
+    """Returns a config that uses every supported section."""
     config = default_config(args=["sh"], env=["A=b"], hostname="h")
     config["process"].update(
         rlimits=[{"type": "RLIMIT_CORE", "soft": 1, "hard": 2}], oomScoreAdj=5, apparmorProfile="p", selinuxLabel="l",
@@ -91,15 +91,15 @@ def _read(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
 _CHANGES = st.lists(st.tuples(_PLACES, _VALUES), min_size=1, max_size=3)
 
 
-def test_the_whole_config_is_taken() -> None:
-    """A config with every part that the reader knows is read without an error, and no key of it is unknown."""
+def test_complete_config_is_accepted() -> None:
+    """A config with every supported section is read without errors or unknown keys."""
     assert read_spec(_CONFIG, "/bundle").unknown_keys == ()
 
 
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_CHANGES)
-def test_a_wrong_config_is_an_error_with_its_place(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
-    """Whatever stands in a config, reading it ends with values or with InvalidConfig, and with nothing else."""
+def test_invalid_config_names_the_field(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
+    """Reading any config either succeeds or raises InvalidConfig."""
     _read(changes)
 
 
@@ -107,6 +107,6 @@ def test_a_wrong_config_is_an_error_with_its_place(changes: list[tuple[tuple[Any
 @pytest.mark.timeout(1800)
 @settings(max_examples=100_000, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_CHANGES)
-def test_a_hundred_thousand_wrong_configs(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
-    """Of 100,000 wrong configs none crashes the reader."""
+def test_many_invalid_configs(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
+    """None of 100,000 mutated configs crashes the reader."""
     _read(changes)

@@ -1,4 +1,4 @@
-"""OCI configs to plans: what is accepted, what is refused, and how it is said."""
+"""Compilation of OCI configs into plans, including error messages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _config() -> dict[str, Any]:
 
 
 def test_default_config_compiles() -> None:
-    """The secure default is a valid config, its plan is plain JSON, and it stages the kernel's trees."""
+    """The default config compiles to a plain JSON plan that stages the kernel file systems."""
     plan = _compile(_config())
     assert json.loads(json.dumps(plan)) == plan
     assert [stage["target"] for stage in plan["stage"]] == ["/proc", "/dev", "/sys/fs/cgroup"]
@@ -95,8 +95,8 @@ def test_bind_below_a_stage_keeps_its_place() -> None:
         (lambda c: c.update(hostname="h" * 65), "hostname", "64"),
     ],
 )
-def test_refusals_name_the_place(change: Any, where: str, what: str) -> None:
-    """What is wrong or not supported is refused with the JSON path and the reason."""
+def test_errors_name_the_field(change: Any, where: str, what: str) -> None:
+    """An invalid or unsupported field is rejected with its JSON path and a reason."""
     config = _config()
     change(config)
     with pytest.raises(InvalidConfig) as caught:
@@ -107,13 +107,13 @@ def test_refusals_name_the_place(change: Any, where: str, what: str) -> None:
 
 @pytest.mark.parametrize("container_id", ["", ".", "../x", "a/b", "a b", "-a", "x" * 129])
 def test_bad_ids(container_id: str) -> None:
-    """An id that could not be a file name is refused."""
+    """An ID that could not be a file name is refused."""
     with pytest.raises(InvalidConfig):
         _compile(_config(), container_id=container_id)
 
 
 def test_bad_rootfs() -> None:
-    """Layers that overlayfs could not be told of, and relative paths, are refused."""
+    """Relative layer paths, and paths that overlayfs options cannot express, are rejected."""
     for rootfs in (
         OverlayRootfs((), "/u", "/w"),
         OverlayRootfs(("/a:b",), "/u", "/w"),
@@ -148,7 +148,7 @@ def test_netns_path() -> None:
     st.sampled_from(["process", "linux", "mounts", "root", "hostname", "annotations", "ociVersion", "x"]),
 )
 def test_any_json_compiles_or_is_refused(value: Any, key: str) -> None:
-    """Whatever JSON stands under a key, the outcome is a plan or an InvalidConfig, never another exception."""
+    """Any JSON value for any key produces either a plan or InvalidConfig."""
     config = _config()
     config[key] = value
     with contextlib.suppress(InvalidConfig):

@@ -20,8 +20,8 @@ from orch_runtime.supervisor.usage import network_usage
 
 
 @given(st.lists(st.binary(max_size=40_000).map(lambda data: data.replace(b"\0", b"\n")), max_size=4))
-def test_lines_add_up(chunks: list[bytes]) -> None:
-    """However output arrives, its records put together are the output, none is over 16 KiB, and no lines are joined."""
+def test_records_reproduce_the_output(chunks: list[bytes]) -> None:
+    """For any chunking, the records concatenate to the output, are at most 16 KiB and never join lines."""
     pending = b""
     records: list[bytes] = []
     for chunk in chunks:
@@ -39,7 +39,7 @@ def test_lines_add_up(chunks: list[bytes]) -> None:
 
 
 def test_log_rotation_keeps_order(tmp_path: Path) -> None:
-    """Rotation keeps the newest files, newest without a number, and counts what cannot be written."""
+    """Rotation keeps the newest files, with the current one unnumbered. Unwritable lines are counted."""
     file = LogFile(str(tmp_path / "log"), 4096, 2)
     for number in range(300):
         file.write([f"{number:099d}\n".encode()])
@@ -99,7 +99,7 @@ def test_v2_without_swap_accounting(tmp_path: Path, swap_bytes: int, *, warns: b
 
 
 def test_v2_processors_and_block_io(tmp_path: Path) -> None:
-    """Processors and block I/O are set in cgroup v2's terms; without them their files are left alone."""
+    """CPU sets and block I/O limits are written in cgroup v2's format, and only if they are set."""
     backend = _fake_v2(tmp_path)
     assert backend.set_limits("c", {"cpus": "", "block_weight": 0, "block_devices": []}) == []
     backend.controllers |= {"io", "cpuset"}
@@ -111,8 +111,8 @@ def test_v2_processors_and_block_io(tmp_path: Path) -> None:
     assert written == {"cpuset.cpus": "0-1", "io.weight": "default 10000", "io.max": "8:0 rbps=5"}
 
 
-def test_v2_tells_a_kill_from_a_limit_that_was_reached(tmp_path: Path) -> None:
-    """Of the changes of memory.events only those that count another killed process are told."""
+def test_v2_reports_only_oom_kills(tmp_path: Path) -> None:
+    """A change in memory.events is reported only if the OOM kill count has risen."""
     backend = _fake_v2(tmp_path)
     assert backend.watch_oom("c") == -1
     events = tmp_path / "orch/n/c/memory.events"
@@ -125,8 +125,8 @@ def test_v2_tells_a_kill_from_a_limit_that_was_reached(tmp_path: Path) -> None:
     os.close(watched)
 
 
-def test_v2_warns_of_what_is_not_delegated(tmp_path: Path) -> None:
-    """A limit whose controller is not there is a warning, never silence."""
+def test_v2_warns_about_missing_controllers(tmp_path: Path) -> None:
+    """A limit whose controller is not delegated produces a warning."""
     backend = _fake_v2(tmp_path)
     backend.controllers = {"pids"}
     assert any("memory controller" in text for text in backend.set_limits("c", {"memory_bytes": 100}))
@@ -155,7 +155,7 @@ def test_shares_to_weight(shares: int, weight: int) -> None:
 
 
 def test_journal_follows_a_new_file(tmp_path: Path) -> None:
-    """Entries are read once, complete lines only, over the renewal of the file."""
+    """Each complete entry is read once, including across a journal rotation."""
     path = tmp_path / "exits.journal"
     path.write_text("1 10 0 1000\n2 20 -9 1001\n3 30 ")
     journal = ExitJournal(str(path))
@@ -170,7 +170,7 @@ def test_journal_follows_a_new_file(tmp_path: Path) -> None:
 
 
 def test_errors_cross_the_wire() -> None:
-    """Every error arrives as what it was, with its fields."""
+    """Every error keeps its type and fields when it crosses the socket."""
     for failure in (
         errors.ContainerNotFound("x"),
         errors.StartFailed("y", 127),
@@ -185,14 +185,14 @@ def test_errors_cross_the_wire() -> None:
 
 
 def test_network_usage() -> None:
-    """Counters are read by column, loopback left out."""
+    """Counters are parsed by column, and the loopback interface is skipped."""
     text = "Inter-|\n face |\n    lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  eth0: 10 2 3 4 0 0 0 0 50 6 7 8 0 0 0 0\n"
     (entry,) = network_usage(text)
     assert (entry["interface"], entry["receive_bytes"], entry["transmit_dropped"]) == ("eth0", 10, 8)
 
 
 def test_keeper_arguments() -> None:
-    """Wards are given as NAME=JSON; what is unknown or incomplete is refused."""
+    """Managed processes are given as NAME=JSON. Unknown or incomplete options are rejected."""
     root, supervisor, wards = parse_arguments(["--root", "/r", "--cgroup-parent", "/p", "--ward", 'n=["a", "b"]'])
     assert (root, supervisor) == ("/r", ["--root", "/r", "--cgroup-parent", "/p"])
     assert [(ward.name, ward.argv) for ward in wards] == [("n", ["a", "b"])]

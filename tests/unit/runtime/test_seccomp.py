@@ -1,4 +1,4 @@
-"""Filters of system calls: profiles with conditions, the default one's answers, and the shorter program's."""
+"""Seccomp profiles, the default filter and filter compaction."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ READ, SOCKET, CLONE, CHROOT, MOUNT, UNSHARE, KEYCTL, CLONE3 = 0, 41, 56, 161, 16
 
 
 def answer(program: bytes, number: int, *arguments: int, architecture: int = X86_64) -> int:
-    """Run a filter as the kernel does (Documentation/networking/filter.rst), for what libseccomp emits."""
+    """Interprets the BPF instructions that libseccomp emits (Documentation/networking/filter.rst)."""
     code = [*struct.iter_unpack("=HBBI", program)]
     data = struct.pack("=IIQ6Q", number, architecture, 0, *arguments, *[0] * (6 - len(arguments)))
     position = accumulator = 0
@@ -53,8 +53,8 @@ def default_filter(*capabilities: str) -> bytes:
     return seccomp.compile_filter(resolve_profile(default_profile(), capabilities, HOST))[0]
 
 
-def test_the_default_filter_answers() -> None:
-    """Ordinary calls pass, what reaches out is refused, what is unknown does not exist; capabilities open theirs."""
+def test_default_filter_verdicts() -> None:
+    """Ordinary calls pass, dangerous ones are denied without the capability, and unknown ones return ENOSYS."""
     program = default_filter(*DEFAULT_CAPABILITIES)
     refused, unknown = ERRNO | errno.EPERM, ERRNO | errno.ENOSYS
     assert answer(program, READ) == answer(program, CHROOT) == ALLOW
@@ -73,8 +73,8 @@ def test_the_default_filter_answers() -> None:
 
 
 @pytest.mark.parametrize("capabilities", [(), DEFAULT_CAPABILITIES, tuple(NUMBERS)], ids=["none", "default", "all"])
-def test_the_shorter_program_answers_alike(capabilities: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every number that is known and many that are not, on each architecture, with arguments that rules look at."""
+def test_compaction_preserves_verdicts(capabilities: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compaction preserves the verdict for known and unknown calls, on each architecture and with arguments."""
     short = default_filter(*capabilities)
     monkeypatch.setattr(seccomp, "compact", lambda program: program)
     long = default_filter(*capabilities)
@@ -117,8 +117,8 @@ _RULE = st.fixed_dictionaries(
 
 
 @given(st.lists(_RULE, max_size=8), _ACTIONS, st.integers(0, 1 << 32))
-def test_any_program_is_shortened_alike(rules: list[dict[str, Any]], default: str, seed: int) -> None:
-    """Profiles at random: those that libseccomp takes, before and after."""
+def test_compaction_preserves_random_profiles(rules: list[dict[str, Any]], default: str, seed: int) -> None:
+    """Compaction preserves the verdicts of random profiles that libseccomp accepts."""
     keep = seccomp.compact
     document = {"defaultAction": default, "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"], "syscalls": rules}
     try:
@@ -141,8 +141,8 @@ def test_any_program_is_shortened_alike(rules: list[dict[str, Any]], default: st
             )
 
 
-def test_programs_of_another_kind_are_left_alone() -> None:
-    """Arithmetic, and a way that leaves the program: what is not understood is not touched."""
+def test_unsupported_programs_are_unchanged() -> None:
+    """Programs with arithmetic or out-of-range jumps are returned unchanged."""
     arithmetic = (
         struct.pack("=HBBI", 0x20, 0, 0, 0) + struct.pack("=HBBI", 0x04, 0, 0, 1) + struct.pack("=HBBI", 6, 0, 0, 0)
     )
@@ -171,14 +171,14 @@ def resolved(**profile: Any) -> dict[str, Any]:
         ({"excludes": {"minKernel": "6.1"}}, False),
     ],
 )
-def test_conditions_of_rules(conditions: dict[str, Any], *, kept: bool) -> None:
-    """Docker's: all that is included must hold, nothing that is excluded."""
+def test_rule_conditions(conditions: dict[str, Any], *, kept: bool) -> None:
+    """As in Docker, a rule applies if all of its includes and none of its excludes match."""
     rules = resolved(syscalls=[{"names": ["read"], "action": "SCMP_ACT_ALLOW", **conditions}])["syscalls"]
     assert bool(rules) is kept
 
 
 def test_architectures() -> None:
-    """The machine's own where none are named, of a map the machine's line, and a list as it is."""
+    """Architectures default to the machine's, come from its archMap entry, or are listed explicitly."""
     assert resolved()["architectures"] == ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"]
     mapped = [
         {"architecture": "SCMP_ARCH_AARCH64"},
@@ -200,14 +200,14 @@ def test_architectures() -> None:
         ({"archMap": [], "architectures": ["SCMP_ARCH_X86"]}, "archMap"),
     ],
 )
-def test_profiles_that_cannot_be_read(profile: dict[str, Any], where: str) -> None:
-    """Each names the place; a key that is not known is no profile's."""
+def test_invalid_profiles(profile: dict[str, Any], where: str) -> None:
+    """Errors name the invalid field, and unknown keys are rejected."""
     with pytest.raises(InvalidConfig, match=where):
         resolved(**profile)
 
 
-def test_a_profile_is_bounded_json() -> None:
-    """A file that is too large, cut off, or a list is refused before it is looked at."""
+def test_profile_must_be_a_small_json_object() -> None:
+    """A profile that is too large, truncated or not an object is rejected."""
     for text, why in ((" " * (1 << 20), "limit"), ("{", "JSON"), ("[]", "object"), ("[" * 50_000, "JSON")):
         with pytest.raises(InvalidConfig, match=why):
             read_profile(text)

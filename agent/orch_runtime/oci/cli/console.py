@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` wraps every number in an enum
-import _socket  # the C module: see child.steps
+import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
+import _socket  # the C module: `socket` is slow to import
 import os
 import struct
 

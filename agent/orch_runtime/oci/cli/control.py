@@ -14,14 +14,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from orch_runtime.oci.cli.main import CommandLog
+    from orch_runtime.oci.cli import CommandLog
     from orch_runtime.oci.cli.options import Arguments
 
 
 def _exec_process(arguments: Arguments, config: dict[str, Any]) -> dict[str, Any]:
     """Returns the OCI process to run: the `--process` file, or the container's process with the flags applied."""
     if arguments.process:
-        from orch_runtime.oci.launch import read_config  # noqa: PLC0415 -- exec has it anyway
+        from orch_runtime.oci.launch import read_config  # noqa: PLC0415 -- start-up time
 
         return read_config(arguments.process)[0]
     process: dict[str, Any] = dict(config["process"])
@@ -53,7 +53,7 @@ def _exec_process(arguments: Arguments, config: dict[str, Any]) -> dict[str, Any
 
 
 def _exec(arguments: Arguments, log: CommandLog) -> int:
-    from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time of the other commands
+    from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time
     from orch_runtime.oci.config.process import no_effect, read_process_spec  # noqa: PLC0415
     from orch_runtime.oci.exec import ExecRequest, execute_in  # noqa: PLC0415
     from orch_runtime.oci.launch import write_pid_file  # noqa: PLC0415
@@ -96,13 +96,13 @@ def _exec(arguments: Arguments, log: CommandLog) -> int:
     if arguments.detach:
         return 0
     if ours is not None:
-        from orch_runtime.oci.cli.relay import relay_terminal  # noqa: PLC0415 -- most containers have none
+        from orch_runtime.oci.cli.relay import relay_terminal  # noqa: PLC0415 -- terminals only
 
         relay_terminal(console.receive_terminal(ours))
     return console.wait_forwarding(pid)
 
 
-def _freeze(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
+def _freeze(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     store, record = load(arguments)
     pausing = arguments.command == "pause"
     status = status_of(store, record)
@@ -123,7 +123,7 @@ def _update(arguments: Arguments, log: CommandLog) -> int:
         except ValueError as error:
             raise InvalidConfig("--resources", f"is not valid JSON: {error}") from error
     elif arguments.resources:
-        from orch_runtime.oci.launch import read_config  # noqa: PLC0415 -- mostly it comes by standard input
+        from orch_runtime.oci.launch import read_config  # noqa: PLC0415 -- rarely needed
 
         resources, _ = read_config(arguments.resources)
     else:

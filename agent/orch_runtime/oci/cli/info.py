@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from orch_runtime.errors import InvalidConfig, WrongState
+from orch_runtime.oci import SPEC_VERSION
 from orch_runtime.oci.cgroup import ContainerCgroup
 from orch_runtime.oci.cli.lifecycle import load, open_store, status_of
 from orch_runtime.oci.state import oci_state
@@ -14,11 +15,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from orch_runtime.oci.cli.main import CommandLog
+    from orch_runtime.oci.cli import CommandLog
     from orch_runtime.oci.cli.options import Arguments
 
 
-def _list(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
+def _list(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     store = open_store(arguments)
     states = [oci_state(record, status_of(store, record)) for record in store.all()]
     if arguments.quiet:
@@ -35,13 +36,13 @@ def _list(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as a
     return 0
 
 
-def _ps(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
+def _ps(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     _, record = load(arguments)
     pids = sorted(ContainerCgroup(record.cgroup).processes())
     if arguments.format == "json":
         print(write_json(pids))
         return 0
-    import subprocess  # noqa: PLC0415 -- start-up time of the others
+    import subprocess  # noqa: PLC0415 -- start-up time
 
     done = subprocess.run(["ps", *(arguments.args or ["-ef"])], capture_output=True, text=True, timeout=30, check=False)
     lines = done.stdout.splitlines()
@@ -64,8 +65,8 @@ def _interval_s(text: str) -> float:
     raise InvalidConfig("--interval", f"{text!r} must be a positive duration such as 5s or 500ms")
 
 
-def _events(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
-    import select  # noqa: PLC0415 -- start-up time of the others
+def _events(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
+    import select  # noqa: PLC0415 -- start-up time
 
     from orch_runtime.oci.cli.stats import stats_document  # noqa: PLC0415
 
@@ -90,10 +91,9 @@ def _events(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as
         print(write_json(stats_document(record.id, record.pid, cgroup)), flush=True)
 
 
-def _features(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
-    from orch_runtime.capabilities import NUMBERS, last_capability  # noqa: PLC0415 -- start-up time of the others
+def _features(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
+    from orch_runtime.capabilities import NUMBERS, last_capability  # noqa: PLC0415 -- start-up time
     from orch_runtime.config import seccomp  # noqa: PLC0415
-    from orch_runtime.oci.cli.main import SPEC_VERSION  # noqa: PLC0415
     from orch_runtime.oci.config import mount_options, spec  # noqa: PLC0415
     from orch_runtime.oci.config.scheduling import MEMORY_FLAGS, MEMORY_MODES  # noqa: PLC0415
 
@@ -132,7 +132,7 @@ def _change_for_other_users(config: dict[str, Any]) -> None:
         mount["options"] = [option for option in mount["options"] if not option.startswith("gid=")]
 
 
-def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
+def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     from orch_runtime.config.defaults import DEFAULT_CAPABILITIES, default_config  # noqa: PLC0415 -- start-up time
 
     # As in runc's template. For tasks, the supervisor and the routers make these two safe, but neither is involved

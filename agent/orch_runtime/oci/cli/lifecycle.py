@@ -14,7 +14,7 @@ from orch_runtime.values import replace, write_json
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from orch_runtime.oci.cli.main import CommandLog
+    from orch_runtime.oci.cli import CommandLog
     from orch_runtime.oci.cli.options import Arguments
     from orch_runtime.oci.launch import CreateRequest
 
@@ -39,7 +39,7 @@ def status_of(store: StateDirectory, record: ContainerRecord) -> str:
 
 def preserved(arguments: Arguments) -> tuple[int, ...]:
     """Returns the descriptors to pass on, from `--preserve-fds` and LISTEN_FDS (sd_listen_fds(3))."""
-    from orch_runtime.oci.launch import preserved_descriptors  # noqa: PLC0415 -- create, run and exec have it anyway
+    from orch_runtime.oci.launch import preserved_descriptors  # noqa: PLC0415 -- start-up time
 
     inherited = os.environ.get("LISTEN_FDS", "")
     count = int(arguments.preserve_fds) + (int(inherited) if inherited.isdigit() else 0)
@@ -49,13 +49,13 @@ def preserved(arguments: Arguments) -> tuple[int, ...]:
 
 
 def warn(log: CommandLog, warnings: list[str]) -> None:
-    """Log warnings."""
+    """Logs warnings."""
     for warning in warnings:
         log.write("warning", warning)
 
 
 def _request(arguments: Arguments) -> CreateRequest:
-    from orch_runtime.oci.launch import CreateRequest  # noqa: PLC0415 -- start-up time of the other commands
+    from orch_runtime.oci.launch import CreateRequest  # noqa: PLC0415 -- start-up time
 
     bundle = os.path.realpath(arguments.bundle)
     return CreateRequest(
@@ -72,11 +72,11 @@ def _request(arguments: Arguments) -> CreateRequest:
 
 
 def _create(arguments: Arguments, log: CommandLog) -> int:
-    from orch_runtime.oci.launch import Launcher  # noqa: PLC0415 -- start-up time of the other commands
+    from orch_runtime.oci.launch import Launcher  # noqa: PLC0415 -- start-up time
 
     request = _request(arguments)
     if arguments.console_socket:
-        from orch_runtime.oci.cli.console import connect_console  # noqa: PLC0415 -- most containers have none
+        from orch_runtime.oci.cli.console import connect_console  # noqa: PLC0415 -- terminals only
 
         request = replace(request, console=connect_console(arguments.console_socket))
     launcher = Launcher(open_store(arguments), request)
@@ -88,7 +88,7 @@ def _create(arguments: Arguments, log: CommandLog) -> int:
 
 
 def _run(arguments: Arguments, log: CommandLog) -> int:
-    from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time of the other commands
+    from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time
     from orch_runtime.oci.launch import Launcher, end_child, read_config  # noqa: PLC0415
 
     store = open_store(arguments)
@@ -116,7 +116,7 @@ def _run(arguments: Arguments, log: CommandLog) -> int:
     if arguments.detach:
         return 0
     if ours is not None:
-        from orch_runtime.oci.cli.relay import relay_terminal  # noqa: PLC0415 -- most containers have none
+        from orch_runtime.oci.cli.relay import relay_terminal  # noqa: PLC0415 -- terminals only
 
         relay_terminal(console.receive_terminal(ours))
     code = console.wait_forwarding(record.pid)
@@ -131,13 +131,13 @@ def _start(arguments: Arguments, log: CommandLog) -> int:
     return 0
 
 
-def _state(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
+def _state(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     store, record = load(arguments)
     print(write_json(oci_state(record, status_of(store, record)), "  "))
     return 0
 
 
-def _kill(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- as all verbs
+def _kill(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     number = signal_number(arguments.signal or "TERM")
     store, record = load(arguments)
     cgroup = ContainerCgroup(record.cgroup, record.pid)

@@ -11,6 +11,8 @@ import sys
 
 from orch_kernel import KernelError
 from orch_runtime.errors import RuntimeFailure, StartFailed
+from orch_runtime.oci import SPEC_VERSION
+from orch_runtime.oci.cli import CommandLog
 from orch_runtime.oci.cli.options import WrongUsage, parse, usage
 
 TYPE_CHECKING = False
@@ -19,36 +21,7 @@ if TYPE_CHECKING:
 
     from orch_runtime.oci.cli.options import Arguments
 
-SPEC_VERSION = "1.3.0"
 _VERSION = f"orch-runtime version 0.1.0\nspec: {SPEC_VERSION}\n"
-
-
-class CommandLog:
-    """A log that writes to standard error and to the `--log` file, in the format that engines parse."""
-
-    def __init__(self, path: str, form: str) -> None:
-        self._path = path
-        self._form = form
-
-    def write(self, level: str, message: str) -> None:
-        """Write one entry."""
-        sys.stderr.write(f"orch-runtime: {message}\n" if level == "error" else f"orch-runtime: {level}: {message}\n")
-        if not self._path:
-            return
-        import time  # noqa: PLC0415 -- there is mostly nothing to log
-
-        from orch_runtime.values import write_json  # noqa: PLC0415
-
-        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-        if self._form == "json":
-            line = write_json({"level": level, "msg": message, "time": now})
-        else:
-            line = f'time="{now}" level={level} msg={write_json(message)}'
-        try:
-            with open(self._path, "a", encoding="utf-8") as file:
-                file.write(line + "\n")
-        except OSError as error:
-            sys.stderr.write(f"orch-runtime: --log {self._path}: {error.strerror}\n")
 
 
 def _verb(command: str) -> Callable[[Arguments, CommandLog], int]:
@@ -63,7 +36,7 @@ def _verb(command: str) -> Callable[[Arguments, CommandLog], int]:
 
 
 def main(words: Sequence[str]) -> int:
-    """Run one command of the OCI command line."""
+    """Runs one command of the OCI command line."""
     try:
         arguments = parse(words)
     except WrongUsage as error:

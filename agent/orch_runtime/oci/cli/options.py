@@ -112,10 +112,10 @@ COMMANDS: dict[str, tuple[str, tuple[str, ...], tuple[Flag, ...]]] = {
 }
 
 # Engines run `checkpoint --help` to detect whether a runtime supports these commands.
-_LEFT_OUT = dict.fromkeys(("checkpoint", "restore"), "is not supported by this runtime: it makes no checkpoints")
+_LEFT_OUT = ("checkpoint", "restore")
 
 
-class WrongUsage(Exception):  # noqa: N818 -- as in errors.py
+class WrongUsage(Exception):  # noqa: N818 -- named like the classes in errors.py
     """An invalid command line."""
 
 

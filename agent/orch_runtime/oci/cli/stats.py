@@ -137,7 +137,7 @@ def _network(pid: int) -> list[dict[str, Any]]:
 
 
 def stats_document(container_id: str, pid: int, cgroup: ContainerCgroup) -> dict[str, Any]:
-    """Return one line of `events`."""
+    """Returns one line of `events`."""
     usage, version = cgroup.stats(), cgroup.backend.version
     cpu: dict[str, Any] = {
         "total": usage.get("cpu_usage_ns", 0),

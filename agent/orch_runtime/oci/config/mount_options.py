@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from orch_runtime.id_maps import IdMap, read_id_maps
+from orch_runtime.config.parts import IdMap, read_id_maps
 from orch_runtime.values import value
 
 TYPE_CHECKING = False
@@ -132,7 +132,7 @@ def read_mount(reader: ConfigReader, bundle: str) -> OciMount:  # noqa: PLR0912 
         uid_maps, gid_maps = read_id_maps(reader, "uidMappings"), read_id_maps(reader, "gidMappings")
         idmap = idmap or "idmap"
     if bool(uid_maps) != bool(gid_maps):
-        raise reader.fail("uidMappings", "and gidMappings have to be given together")
+        raise reader.fail("uidMappings", "and gidMappings must be given together")
     reader.ignore("options")
     reader.finish()
     if bind:

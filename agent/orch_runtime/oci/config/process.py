@@ -42,7 +42,7 @@ def _scheduling(process: ConfigReader) -> dict[str, Any]:
     if not any(process.has(key) for key in _SCHEDULING):
         nothing: frozenset[int] = frozenset()
         return {"io_priority": None, "scheduler": None, "first_processors": nothing, "processors": nothing}
-    from orch_runtime.oci.config import scheduling  # noqa: PLC0415 -- hardly any config asks for it
+    from orch_runtime.oci.config import scheduling  # noqa: PLC0415 -- rarely needed
 
     affinity = process.reader("execCPUAffinity")
     found = {

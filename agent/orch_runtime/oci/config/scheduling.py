@@ -85,7 +85,7 @@ def _flags(reader: ConfigReader, known: Mapping[str, int]) -> int:
     flags = 0
     for name in reader.texts("flags", 16):
         if name not in known:
-            raise reader.fail("flags", f"{name!r} is none of {', '.join(known)}")
+            raise reader.fail("flags", f"{name!r} is not one of {', '.join(known)}")
         flags |= known[name]
     return flags
 
@@ -93,12 +93,12 @@ def _flags(reader: ConfigReader, known: Mapping[str, int]) -> int:
 def _choice(reader: ConfigReader, key: str, known: Mapping[str, int]) -> int:
     name = reader.text(key)
     if name not in known:
-        raise reader.fail(key, f"{name!r} is none of {', '.join(known)}")
+        raise reader.fail(key, f"{name!r} is not one of {', '.join(known)}")
     return known[name]
 
 
 def read_scheduler(process: ConfigReader) -> SchedulingAttributes | None:
-    """Read `process.scheduler`."""
+    """Reads `process.scheduler`."""
     if not process.has("scheduler"):
         return None
     reader = process.reader("scheduler")
@@ -130,7 +130,7 @@ def read_io_priority(process: ConfigReader) -> int | None:
 
 
 def read_memory_policy(linux: ConfigReader) -> MemoryPolicy | None:
-    """Read `linux.memoryPolicy`."""
+    """Reads `linux.memoryPolicy`."""
     if linux.raw.get("memoryPolicy") is None:
         linux.ignore("memoryPolicy")
         return None

@@ -9,10 +9,9 @@ from __future__ import annotations
 import posixpath
 
 from orch_kernel import process as kernel
-from orch_runtime.config.parts import read_devices, read_sysctls
+from orch_runtime.config.parts import IdMap, read_devices, read_id_maps, read_sysctls
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
-from orch_runtime.id_maps import IdMap, read_id_maps
 from orch_runtime.oci.config.mount_options import OciMount, read_mount
 from orch_runtime.oci.config.process import ProcessSpec, read_process_spec
 from orch_runtime.values import replace, value
@@ -118,7 +117,7 @@ def _namespaces(linux: ConfigReader) -> tuple[frozenset[str], tuple[tuple[str, s
     for entry in linux.readers("namespaces", 16):
         kind, path = entry.text("type"), entry.text("path", "")
         if kind not in NAMESPACES:
-            raise entry.fail("type", f"{kind!r} is none of {', '.join(NAMESPACES)}")
+            raise entry.fail("type", f"{kind!r} is not one of {', '.join(NAMESPACES)}")
         if kind in new or kind in joined:
             raise entry.fail("type", f"{kind} is given twice")
         if path:
@@ -145,13 +144,13 @@ def _memory_policy(linux: ConfigReader) -> MemoryPolicy | None:
     if linux.raw.get("memoryPolicy") is None:
         linux.ignore("memoryPolicy")
         return None
-    from orch_runtime.oci.config.scheduling import read_memory_policy  # noqa: PLC0415 -- hardly any config has one
+    from orch_runtime.oci.config.scheduling import read_memory_policy  # noqa: PLC0415 -- rarely needed
 
     return read_memory_policy(linux)
 
 
 def _network_devices(linux: ConfigReader, kinds: frozenset[str]) -> tuple[tuple[str, str], ...]:
-    """Read `linux.netDevices` as (name on the host, name in the container)."""
+    """Reads `linux.netDevices` as (name on the host, name in the container)."""
     devices = linux.reader("netDevices")
     found = []
     for name in devices.raw:
@@ -213,10 +212,10 @@ def read_spec(config: object, bundle: str) -> ContainerSpec:
     new, joined = _namespaces(linux)
     uid_maps, gid_maps = read_id_maps(linux, "uidMappings"), read_id_maps(linux, "gidMappings")
     if bool(uid_maps) != bool(gid_maps):
-        raise linux.fail("uidMappings", "and gidMappings have to be given together")
+        raise linux.fail("uidMappings", "and gidMappings must be given together")
     propagation = linux.text("rootfsPropagation", "")
     if propagation and propagation not in PROPAGATION:
-        raise linux.fail("rootfsPropagation", f"{propagation!r} is none of {', '.join(PROPAGATION)}")
+        raise linux.fail("rootfsPropagation", f"{propagation!r} is not one of {', '.join(PROPAGATION)}")
     personality = linux.reader("personality")
     if linux.has("personality") and personality.text("domain") not in _PERSONALITIES:
         raise personality.fail("domain", f"must be one of {', '.join(_PERSONALITIES)}")
