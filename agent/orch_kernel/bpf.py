@@ -14,7 +14,7 @@ _PROG_LOAD, _PROG_ATTACH, _PROG_DETACH, _PROG_GET_FD_BY_ID, _PROG_QUERY = 5, 8, 
 _TYPE_CGROUP_DEVICE = 15
 _ATTACH_CGROUP_DEVICE = 6
 _ALLOW_MULTI = 2
-_MOST_PROGRAMS = 64
+_MAX_PROGRAMS = 64
 
 _bpf = calls.syscall(calls.c_int, calls.c_void_p, calls.c_uint)
 
@@ -41,20 +41,20 @@ def _load(program: bytes) -> int:
 
 def _attached(group_fd: int) -> list[int]:
     """Returns the IDs of the device programs that are attached directly to the cgroup."""
-    ids = calls.create_string_buffer(b"", 4 * _MOST_PROGRAMS)
-    attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, calls.addressof(ids), _MOST_PROGRAMS, 0)
-    _, answer = _call(_PROG_QUERY, "query device rules", attributes)
-    count = struct.unpack_from("=I", answer, 24)[0]
+    ids = calls.create_string_buffer(b"", 4 * _MAX_PROGRAMS)
+    attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, calls.addressof(ids), _MAX_PROGRAMS, 0)
+    _, response = _call(_PROG_QUERY, "query device rules", attributes)
+    count = struct.unpack_from("=I", response, 24)[0]
     return list(struct.unpack_from(f"={count}I", ids.raw))
 
 
-def replace_device_program(folder: str, program: bytes) -> None:
+def replace_device_program(directory: str, program: bytes) -> None:
     """Replaces the device filter of a cgroup v2 directory.
 
     Raises:
         KernelError: The kernel rejected the program.
     """
-    group = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    group = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     opened = [group]
     try:
         before = _attached(group)

@@ -52,10 +52,10 @@ def send(
 def receive(channel: socket.socket, flags: int = 0) -> tuple[dict[str, object] | None, list[int]]:
     """Returns the next message and its close-on-exec descriptors, or (None, []) at end of file."""
     data, ancillary, _, _ = channel.recvmsg(MAX_MESSAGE_BYTES, 256, socket.MSG_CMSG_CLOEXEC | flags)
-    return (json.loads(data) if data else None), received(ancillary)
+    return (json.loads(data) if data else None), unpack_descriptors(ancillary)
 
 
-def received(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
+def unpack_descriptors(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
     """Returns the descriptors in the ancillary data from recvmsg."""
     descriptors = array.array("i")
     for level, kind, payload in ancillary:

@@ -11,7 +11,7 @@ _init = function("inotify_init1", c_int)
 _add_watch = function("inotify_add_watch", c_int, c_char_p, c_uint)
 
 
-def watch_folder(path: str) -> int:
+def watch_directory(path: str) -> int:
     """Returns a new descriptor that becomes readable when a file is moved into or deleted from a directory."""
     fd = _init(os.O_CLOEXEC | os.O_NONBLOCK)
     if fd < 0 or _add_watch(fd, os.fsencode(path), _IN_MOVED_TO | _IN_DELETE) < 0:

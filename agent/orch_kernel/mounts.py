@@ -65,7 +65,7 @@ RESOLVE_NO_MAGICLINKS = 2
 RESOLVE_NO_SYMLINKS = 4
 RESOLVE_IN_ROOT = 0x10
 
-_MOST_LINKS = 40  # path_resolution(7)
+_MAX_SYMLINKS = 40  # path_resolution(7)
 
 PROC_SUPER_MAGIC = 0x9FA0
 
@@ -139,7 +139,7 @@ def open_target(root_fd: int, path: str, *, directory: bool, no_symlinks: bool =
         if error.number != errno.ENOENT:
             raise
     try:
-        return _make_target(root_fd, path, directory=directory, most_links=0 if no_symlinks else _MOST_LINKS)
+        return _create_target(root_fd, path, directory=directory, max_symlinks=0 if no_symlinks else _MAX_SYMLINKS)
     except OSError as error:
         raise KernelError("create mount target", error.errno or 0, path) from error
 
@@ -156,7 +156,7 @@ def _ensure_directory(name: str, dir_fd: int) -> None:
         return  # another task created it at the same time
 
 
-def _make_target(root_fd: int, path: str, *, directory: bool, most_links: int) -> int:
+def _create_target(root_fd: int, path: str, *, directory: bool, max_symlinks: int) -> int:
     """Creates a path under `root_fd` one component at a time, using descriptors to resist concurrent renames.
 
     Parent directories stay open, so `..` returns to them and never goes above the root.
@@ -183,8 +183,8 @@ def _make_target(root_fd: int, path: str, *, directory: bool, most_links: int) -
             if stat.S_ISLNK(os.fstat(fd).st_mode):
                 target = os.readlink("", dir_fd=fd)
                 os.close(opened.pop())
-                most_links -= 1
-                if most_links < 0:
+                max_symlinks -= 1
+                if max_symlinks < 0:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
                 while target.startswith("/") and len(opened) > 1:
                     os.close(opened.pop())
@@ -243,7 +243,7 @@ def map_mount_ids(fd: int, namespace_fd: int, *, recursive: bool, name: str) -> 
         raise_errno("mount_setattr", f"{name} (its file system may not support idmapped mounts)")
 
 
-def _explanation(context: int) -> str:
+def _kernel_message(context: int) -> str:
     """Returns the error message that the kernel logged to a file system context (fsopen(2))."""
     try:
         return os.read(context, 512).decode(errors="replace").strip()
@@ -266,10 +266,10 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
             encoded = os.fsencode(value) if value else None
             if _fsconfig(SYS_FSCONFIG, context, command, key.encode(), encoded, 0) < 0:
                 number = get_errno()
-                raise KernelError(f"fsconfig {kind} {key}", number, f"{value} {_explanation(context)}".rstrip())
+                raise KernelError(f"fsconfig {kind} {key}", number, f"{value} {_kernel_message(context)}".rstrip())
         if _fsconfig(SYS_FSCONFIG, context, FSCONFIG_CMD_CREATE, None, None, 0) < 0:
             number = get_errno()
-            raise KernelError(f"create file system {kind}", number, _explanation(context))
+            raise KernelError(f"create file system {kind}", number, _kernel_message(context))
         fd = int(_fsmount(SYS_FSMOUNT, context, 1, attributes))
         if fd < 0:
             raise_errno("fsmount", kind)
@@ -278,15 +278,15 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
         os.close(context)
 
 
-def filesystem_magic(place: str | int) -> int:
+def filesystem_magic(target: str | int) -> int:
     """Returns the `f_type` of the file system at a path or descriptor."""
     buffer = create_string_buffer(b"", 256)
-    if isinstance(place, int):
-        result = _fstatfs(place, addressof(buffer))
+    if isinstance(target, int):
+        result = _fstatfs(target, addressof(buffer))
     else:
-        result = _statfs(os.fsencode(place), addressof(buffer))
+        result = _statfs(os.fsencode(target), addressof(buffer))
     if result < 0:
-        raise_errno("statfs", str(place))
+        raise_errno("statfs", str(target))
     return int(struct.unpack_from("=q", buffer.raw)[0])
 
 
@@ -307,14 +307,14 @@ def open_proc(path: str) -> int:
         os.close(top)
 
 
-def write_proc(folder_fd: int, path: str, value: str) -> None:
+def write_proc(directory_fd: int, path: str, value: str) -> None:
     """Writes a value to a file under an open procfs directory.
 
     Raises:
         KernelError: The file cannot be opened, or another mount covers it.
         OSError: The write failed.
     """
-    fd = open_in_root(folder_fd, path, os.O_WRONLY, resolve=RESOLVE_NO_XDEV)
+    fd = open_in_root(directory_fd, path, os.O_WRONLY, resolve=RESOLVE_NO_XDEV)
     try:
         os.write(fd, value.encode())
     finally:

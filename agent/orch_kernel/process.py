@@ -145,7 +145,7 @@ def tee(source: int, target: int, length: int) -> int:
     return count
 
 
-def set_room_aside(fd: int, length: int) -> bool:
+def preallocate(fd: int, length: int) -> bool:
     """Reserves disk space for the first `length` bytes without changing the file size. Returns False on failure."""
     return bool(_fallocate(fd, FALLOC_FL_KEEP_SIZE, 0, length) == 0)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 # The identity map of the initial user namespace (user_namespaces(7)).
 _WHOLE_RANGE = ["0", "0", "4294967295"]
 _HIGHEST_GROUP = (1 << 31) - 1
-_known: list[bool] = []
+_cached: list[bool] = []
 
 
 def in_user_namespace() -> bool:
@@ -13,13 +13,13 @@ def in_user_namespace() -> bool:
 
     If so, it cannot create device nodes, and overlayfs needs the `userxattr` option.
     """
-    if not _known:
+    if not _cached:
         try:
             with open("/proc/self/uid_map", encoding="ascii") as file:
-                _known.append(file.read().split() != _WHOLE_RANGE)
+                _cached.append(file.read().split() != _WHOLE_RANGE)
         except FileNotFoundError:
-            _known.append(False)  # a kernel without user namespaces
-    return _known[0]
+            _cached.append(False)  # a kernel without user namespaces
+    return _cached[0]
 
 
 def highest_group() -> int:

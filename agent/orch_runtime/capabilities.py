@@ -20,7 +20,7 @@ def last_capability() -> int:
     return _last[0]
 
 
-def mask_of(names: list[str]) -> int:
+def capability_mask(names: list[str]) -> int:
     """Returns the bit mask for capability names. Raises KeyError for an unknown name."""
     mask = 0
     for name in names:

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from orch_kernel.buffers import enlarge_buffers
 from orch_runtime import protocol
-from orch_runtime.errors import Unavailable
+from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.plan import LimitsPlan, Plan
 from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult, ExitEvent, OomEvent
 
@@ -26,7 +26,7 @@ class RuntimeClient:
         self._timeout_s = timeout_s
         self._seq = 0
         self._events: list[ExitEvent | OomEvent] = []
-        self._answers: dict[int, dict[str, Any]] = {}
+        self._responses: dict[int, dict[str, Any]] = {}
         self._buffer = bytearray(protocol.MAX_MESSAGE_BYTES)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.settimeout(connect_timeout_s)
@@ -34,7 +34,7 @@ class RuntimeClient:
             self._socket.connect(path)
         except OSError as error:
             self._socket.close()
-            raise Unavailable(
+            raise RuntimeUnavailable(
                 f"cannot connect to the runtime at {path}: {error.strerror or error}; start it with "
                 "`orch-runtime keeper`"
             ) from error
@@ -59,7 +59,7 @@ class RuntimeClient:
         try:
             self._socket.sendmsg([data], ancillary)
         except OSError as error:
-            raise Unavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
+            raise RuntimeUnavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
         return self._seq
 
     def _receive(self, deadline: float) -> dict[str, Any]:
@@ -67,25 +67,25 @@ class RuntimeClient:
         try:
             size = self._socket.recv_into(self._buffer)
         except TimeoutError as error:
-            raise Unavailable(f"timed out waiting for the runtime at {self._path}") from error
+            raise RuntimeUnavailable(f"timed out waiting for the runtime at {self._path}") from error
         except OSError as error:
-            raise Unavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
+            raise RuntimeUnavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
         if size == 0:
-            raise Unavailable(f"the runtime at {self._path} closed the connection")
+            raise RuntimeUnavailable(f"the runtime at {self._path} closed the connection")
         return protocol.decode(bytes(memoryview(self._buffer)[:size]))
 
     def wait(self, seq: int, timeout_s: float | None = None) -> dict[str, Any]:
         """Returns the response to request `seq`, buffering other responses and events."""
         deadline = time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
-        while seq not in self._answers:
+        while seq not in self._responses:
             message = self._receive(deadline)
             if "event" in message:
                 event = protocol.parse_event(message)
                 if event is not None:
                     self._events.append(event)
             elif isinstance(message.get("seq"), int):
-                self._answers[message["seq"]] = message
-        return protocol.answer_of(self._answers.pop(seq))
+                self._responses[message["seq"]] = message
+        return protocol.parse_response(self._responses.pop(seq))
 
     def call(self, op: str, *, timeout_s: float | None = None, **arguments: object) -> dict[str, Any]:
         """Sends a request and waits for the response."""
@@ -103,9 +103,9 @@ class RuntimeClient:
         """Creates and starts a container. `descriptors` (stdin, stdout, stderr) replace the plan's log."""
         return protocol.parse_state(self.wait(self.send(protocol.OP_RUN, plan=plan, descriptors=descriptors)))
 
-    def kill(self, container_id: str, signal: int = 15, *, everyone: bool = False) -> None:
+    def kill(self, container_id: str, signal: int = 15, *, all_processes: bool = False) -> None:
         """Sends a signal to the container's init process, or to all of its processes."""
-        self.call(protocol.OP_KILL, id=container_id, signal=int(signal), all=everyone)
+        self.call(protocol.OP_KILL, id=container_id, signal=int(signal), all=all_processes)
 
     def delete(self, container_id: str, *, force: bool = False) -> None:
         """Deletes an exited container. With `force`, a running container is killed first."""
@@ -134,7 +134,7 @@ class RuntimeClient:
 
         `env` extends the container's environment. `cwd` and `user` default to the container's.
         """
-        answer = self.call(
+        response = self.call(
             protocol.OP_EXEC,
             timeout_s=timeout_ms / 1000 + self._timeout_s,
             id=container_id,
@@ -145,17 +145,17 @@ class RuntimeClient:
             timeout_ms=timeout_ms,
             max_output_bytes=max_output_bytes,
         )
-        return protocol.parse_exec(answer)
+        return protocol.parse_exec(response)
 
     def stats(self, ids: Sequence[str] | None = None) -> Sequence[ContainerStats]:
         """Returns the resource usage of the given containers, or of all running ones."""
-        answer = self.call(protocol.OP_STATS, ids=None if ids is None else [*ids])
-        return [protocol.parse_stats(entry) for entry in answer["stats"]]
+        response = self.call(protocol.OP_STATS, ids=None if ids is None else [*ids])
+        return [protocol.parse_stats(entry) for entry in response["stats"]]
 
     def update(self, container_id: str, limits: LimitsPlan) -> Sequence[str]:
         """Changes the limits of a running container and returns any warnings."""
-        answer = self.call(protocol.OP_UPDATE, id=container_id, limits=limits)
-        return [str(entry) for entry in answer.get("warnings", ())]
+        response = self.call(protocol.OP_UPDATE, id=container_id, limits=limits)
+        return [str(entry) for entry in response.get("warnings", ())]
 
     def pause(self, container_id: str) -> None:
         """Freezes all processes of a container."""
@@ -179,7 +179,7 @@ class RuntimeClient:
                 return
             try:
                 message = self._receive(deadline)
-            except Unavailable:
+            except RuntimeUnavailable:
                 if time.monotonic() >= deadline:
                     return
                 raise

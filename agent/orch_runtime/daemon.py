@@ -16,7 +16,7 @@ from typing import Any
 from orch_kernel import fdstore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.code_version import code_version
-from orch_runtime.errors import Unavailable
+from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.log import log_location, logs_to_journal
 
 SOCKET_NAME = "runtime.sock"
@@ -27,21 +27,21 @@ def keeper_argv(
     root: str,
     cgroup_parent: str,
     *,
-    wards: Mapping[str, Sequence[str]] | None = None,
-    wards_on_demand: Mapping[str, Sequence[str]] | None = None,
+    managed_processes: Mapping[str, Sequence[str]] | None = None,
+    on_demand_processes: Mapping[str, Sequence[str]] | None = None,
     pool_size: int = DEFAULT_POOL_SIZE,
 ) -> list[str]:
     """Returns the command that runs a keeper in the foreground. Managed processes are given as argv by name."""
     argv = [sys.executable, "-I", "-m", "orch_runtime.keeper", "--root", root, "--cgroup-parent", cgroup_parent]
     argv += ["--pool", str(pool_size)]
-    for name, command in (wards or {}).items():
+    for name, command in (managed_processes or {}).items():
         argv += ["--ward", f"{name}={json.dumps(list(command))}"]
-    for name, command in (wards_on_demand or {}).items():
+    for name, command in (on_demand_processes or {}).items():
         argv += ["--ward-on-demand", f"{name}={json.dumps(list(command))}"]
     return argv
 
 
-def answers(root: str) -> bool:
+def is_listening(root: str) -> bool:
     """Returns whether the runtime's socket accepts connections."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
         probe.settimeout(1.0)
@@ -52,7 +52,7 @@ def answers(root: str) -> bool:
         return True
 
 
-def keeper_runs(root: str) -> bool:
+def is_keeper_running(root: str) -> bool:
     """Returns whether a keeper holds the lock in `root`.
 
     The socket is not proof of that, because a supervisor can briefly outlive its keeper.
@@ -92,7 +92,7 @@ def _daemonise(argv: list[str], log_path: str) -> None:
         os._exit(127)
 
 
-def _renew_supervisor(root: str, deadline: float) -> None:
+def _replace_outdated_supervisor(root: str, deadline: float) -> None:
     """Stops a supervisor that predates the last upgrade and waits for the keeper to start a new one."""
     old = _version(root)
     if old is None or old.get("code") == code_version():
@@ -100,19 +100,19 @@ def _renew_supervisor(root: str, deadline: float) -> None:
     os.kill(int(old["pid"]), signal.SIGTERM)
     while (new := _version(root)) is None or new["pid"] == old["pid"]:
         if time.monotonic() > deadline:
-            raise Unavailable(f"the runtime did not restart after the upgrade; see {log_location(root)}")
+            raise RuntimeUnavailable(f"the runtime did not restart after the upgrade; see {log_location(root)}")
         time.sleep(0.005)
 
 
 def _stop_incompatible_keeper(root: str, deadline: float) -> None:
     """Stops a keeper that speaks another protocol version. Its containers keep running."""
-    old = _version(root) if keeper_runs(root) else None
+    old = _version(root) if is_keeper_running(root) else None
     if old is None or old.get("keeper_protocol", 1) == fdstore.PROTOCOL_VERSION:
         return
     os.kill(int(old["keeper_pid"]), signal.SIGTERM)
-    while keeper_runs(root):
+    while is_keeper_running(root):
         if time.monotonic() > deadline:
-            raise Unavailable(f"the keeper of another version did not stop: kill process {old['keeper_pid']}")
+            raise RuntimeUnavailable(f"the keeper of another version did not stop: kill process {old['keeper_pid']}")
         time.sleep(0.005)
 
 
@@ -120,7 +120,7 @@ def _version(root: str) -> Mapping[str, Any] | None:
     try:
         with RuntimeClient(f"{root}/{SOCKET_NAME}") as client:
             return client.version()
-    except Unavailable:
+    except RuntimeUnavailable:
         return None
 
 
@@ -128,8 +128,8 @@ def ensure_keeper(
     root: str,
     cgroup_parent: str,
     *,
-    wards: Mapping[str, Sequence[str]] | None = None,
-    wards_on_demand: Mapping[str, Sequence[str]] | None = None,
+    managed_processes: Mapping[str, Sequence[str]] | None = None,
+    on_demand_processes: Mapping[str, Sequence[str]] | None = None,
     pool_size: int = DEFAULT_POOL_SIZE,
     launch_prefix: Sequence[str] = (),
     timeout_s: float = 60.0,
@@ -140,22 +140,28 @@ def ensure_keeper(
     prepended to the command that starts the keeper.
 
     Raises:
-        Unavailable: The runtime did not respond within `timeout_s` seconds.
+        RuntimeUnavailable: The runtime did not respond within `timeout_s` seconds.
     """
     deadline = time.monotonic() + timeout_s
     _stop_incompatible_keeper(root, deadline)
-    if keeper_runs(root) and answers(root):
-        _renew_supervisor(root, deadline)
+    if is_keeper_running(root) and is_listening(root):
+        _replace_outdated_supervisor(root, deadline)
         return
     os.makedirs(root, 0o700, exist_ok=True)
     log_path = f"{root}/keeper.log"
-    command = keeper_argv(root, cgroup_parent, wards=wards, wards_on_demand=wards_on_demand, pool_size=pool_size)
+    command = keeper_argv(
+        root,
+        cgroup_parent,
+        managed_processes=managed_processes,
+        on_demand_processes=on_demand_processes,
+        pool_size=pool_size,
+    )
     # Daemonise from a fresh process. Forking the caller is unsafe because gRPC threads may hold locks.
     launcher = [*launch_prefix, sys.executable, "-I", "-m", "orch_runtime.daemon", log_path, *command]
     subprocess.run(launcher, check=True, timeout=timeout_s, stdin=subprocess.DEVNULL)
-    while not (keeper_runs(root) and answers(root)):
+    while not (is_keeper_running(root) and is_listening(root)):
         if time.monotonic() > deadline:
-            raise Unavailable(
+            raise RuntimeUnavailable(
                 f"the runtime did not respond within {timeout_s:g} s of starting its keeper; see {log_location(root)}"
             )
         time.sleep(0.005)

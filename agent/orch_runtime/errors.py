@@ -28,8 +28,8 @@ class InvalidConfig(RuntimeFailure):
 
     kind = "invalid_config"
 
-    def __init__(self, path: str, why: str) -> None:
-        super().__init__(f"{path}: {why}" if path else why)
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"{path}: {reason}" if path else reason)
         self.path = path
 
     def details(self) -> dict[str, object]:
@@ -81,7 +81,7 @@ class ProtocolFailure(RuntimeFailure):
     kind = "protocol"
 
 
-class Unavailable(RuntimeFailure):
+class RuntimeUnavailable(RuntimeFailure):
     """The runtime cannot be reached."""
 
     kind = "unavailable"
@@ -101,15 +101,22 @@ class SetupFailed(Exception):
         self.exit_code = exit_code
 
 
-def _integer(value: object, otherwise: int) -> int:
-    return value if isinstance(value, int) else otherwise
+def _integer(value: object, default: int) -> int:
+    return value if isinstance(value, int) else default
 
 
 def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFailure | KernelError:
     """Rebuilds the error that the other side of the socket raised."""
     simple: dict[str, type[RuntimeFailure]] = {
         cls.kind: cls
-        for cls in (ContainerNotFound, ContainerExists, WrongState, SupervisorRefused, ProtocolFailure, Unavailable)
+        for cls in (
+            ContainerNotFound,
+            ContainerExists,
+            WrongState,
+            SupervisorRefused,
+            ProtocolFailure,
+            RuntimeUnavailable,
+        )
     }
     if kind == StartFailed.kind:
         return StartFailed(message, _integer(details.get("exit_code"), 126))

@@ -53,12 +53,12 @@ def _is_own(maps: tuple[IdMap, ...], own: int) -> bool:
 
 def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
     """Writes a map with newuidmap(1) or newgidmap(1), which let users map their subordinate IDs."""
-    words = [program, str(pid)]
+    argv = [program, str(pid)]
     for entry in maps:
-        words += [str(entry.inside), str(entry.outside), str(entry.size)]
+        argv += [str(entry.inside), str(entry.outside), str(entry.size)]
     reader, writer = os.pipe()
     try:
-        child = os.posix_spawnp(program, words, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, writer, 2)])
+        child = os.posix_spawnp(program, argv, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, writer, 2)])
     except OSError as error:
         os.close(reader)
         raise SupervisorRefused(
@@ -66,12 +66,12 @@ def _call_helper(pid: int, program: str, maps: tuple[IdMap, ...]) -> None:
         ) from error
     finally:
         os.close(writer)
-    said = os.read(reader, 4096).decode(errors="replace").strip()
+    stderr = os.read(reader, 4096).decode(errors="replace").strip()
     os.close(reader)
     _, status = os.waitpid(child, 0)
     if status:
         raise SupervisorRefused(
-            f"{said or program + ' failed'}; check that /etc/subuid and /etc/subgid assign these IDs to this user"
+            f"{stderr or program + ' failed'}; check that /etc/subuid and /etc/subgid assign these IDs to this user"
         )
 
 

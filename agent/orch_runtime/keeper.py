@@ -33,19 +33,19 @@ JOURNAL = "exits.journal"
 # if it has not been read.
 JOURNAL_EMPTY_BYTES = 64 << 10
 JOURNAL_MAX_BYTES = 4 << 20
-JOURNAL_ROOM_BYTES = 2 * JOURNAL_EMPTY_BYTES
+JOURNAL_RESERVED_BYTES = 2 * JOURNAL_EMPTY_BYTES
 FULL_RETRY_S = 0.2
 BACKOFF_FIRST_S, BACKOFF_LAST_S, BACKOFF_RESET_S = 0.05, 5.0, 10.0
 MAX_STORED = 16384
 
 
-class Ward:
+class ManagedProcess:
     """A child process that the keeper keeps running while it is enabled, and its stored descriptors."""
 
-    def __init__(self, name: str, argv: list[str], *, wanted: bool = True) -> None:
+    def __init__(self, name: str, argv: list[str], *, enabled: bool = True) -> None:
         self.name = name
         self.argv = argv
-        self.wanted = wanted
+        self.enabled = enabled
         self.pid = 0
         self.channel: socket.socket | None = None
         self.stored: dict[str, list[int]] = {}
@@ -58,9 +58,9 @@ class Ward:
 class Keeper:
     """The keeper's state and event loop."""
 
-    def __init__(self, root: str, wards: list[Ward]) -> None:
+    def __init__(self, root: str, managed_processes: list[ManagedProcess]) -> None:
         self.root = root
-        self.wards = wards
+        self.managed_processes = managed_processes
         self.stopping = False
         self.journal_path = f"{root}/{JOURNAL}"
         self.journal = open_journal(self.journal_path)
@@ -81,38 +81,40 @@ class Keeper:
         """Runs until SIGTERM or a shutdown request."""
         while not self.stopping:
             now = time.monotonic()
-            waits = [ward.start_at - now for ward in self.wards if ward.wanted and not ward.pid]
+            waits = [
+                managed.start_at - now for managed in self.managed_processes if managed.enabled and not managed.pid
+            ]
             waits += [FULL_RETRY_S] if self.is_full else []
-            for ward in self.wards:
-                if ward.wanted and not ward.pid and ward.start_at <= now:
-                    self._start(ward)
+            for managed in self.managed_processes:
+                if managed.enabled and not managed.pid and managed.start_at <= now:
+                    self._start(managed)
                     waits.append(0.0)
             for fd, events in self.poller.poll(max(min(waits), 0.0) if waits else -1):
                 if fd == self.wakeup:
                     os.read(self.wakeup, 4096)
                     continue
-                for ward in self.wards:
-                    if ward.channel is not None and ward.channel.fileno() == fd:
-                        self._serve(ward, events)
-            self._collect()
-        self._stop_wards()
+                for managed in self.managed_processes:
+                    if managed.channel is not None and managed.channel.fileno() == fd:
+                        self._serve(managed, events)
+            self._reap_children()
+        self._stop_managed_processes()
 
-    def _start(self, ward: Ward) -> None:
+    def _start(self, managed: ManagedProcess) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         pid = os.fork()
         if pid == 0:
             try:
-                self._become(ward, theirs.fileno())
+                self._exec_managed(managed, theirs.fileno())
             finally:
                 os._exit(127)
         theirs.close()
         ours.setblocking(False)
-        ward.pid, ward.channel, ward.started_at = pid, ours, time.monotonic()
+        managed.pid, managed.channel, managed.started_at = pid, ours, time.monotonic()
         # Send stored descriptors as the socket becomes writable, because they may not all fit in its buffer.
-        ward.outbox = [*ward.stored, None]
+        managed.outbox = [*managed.stored, None]
         self.poller.register(ours.fileno(), select.EPOLLIN | select.EPOLLOUT)
 
-    def _become(self, ward: Ward, channel: int) -> None:
+    def _exec_managed(self, managed: ManagedProcess, channel: int) -> None:
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGPIPE):
             signal.signal(number, signal.SIG_DFL)
@@ -122,33 +124,33 @@ class Keeper:
         process.close_range(fdstore.CHANNEL_FD + 1)
         environment = {**os.environ, fdstore.CHANNEL_VARIABLE: str(fdstore.CHANNEL_FD)}
         environment[fdstore.PROTOCOL_VARIABLE] = str(fdstore.PROTOCOL_VERSION)
-        os.execve(sealed_program(ward.argv[0]), ward.argv, environment)
+        os.execve(sealed_program(managed.argv[0]), managed.argv, environment)
 
-    def _serve(self, ward: Ward, events: int) -> None:
-        channel = ward.channel
+    def _serve(self, managed: ManagedProcess, events: int) -> None:
+        channel = managed.channel
         assert channel is not None
-        if events & ~select.EPOLLOUT and not self._hear(ward):
-            self._part(ward)
+        if events & ~select.EPOLLOUT and not self._read_messages(managed):
+            self._close_channel(managed)
             return
         try:
-            while events & select.EPOLLOUT and ward.outbox:
-                name = ward.outbox[0]
+            while events & select.EPOLLOUT and managed.outbox:
+                name = managed.outbox[0]
                 if name is None:
                     fdstore.send(channel, {"end": True})
-                elif name in ward.stored:
-                    fdstore.send(channel, {"name": name}, ward.stored[name])
-                ward.outbox.pop(0)
+                elif name in managed.stored:
+                    fdstore.send(channel, {"name": name}, managed.stored[name])
+                managed.outbox.pop(0)
         except BlockingIOError:
             pass
         except OSError:
-            self._part(ward)
+            self._close_channel(managed)
             return
-        wanted = select.EPOLLIN | (select.EPOLLOUT if ward.outbox else 0)
-        self.poller.modify(channel.fileno(), wanted)
+        mask = select.EPOLLIN | (select.EPOLLOUT if managed.outbox else 0)
+        self.poller.modify(channel.fileno(), mask)
 
-    def _hear(self, ward: Ward) -> bool:
+    def _read_messages(self, managed: ManagedProcess) -> bool:
         """Handles all pending messages from a managed process. Returns False at end of file."""
-        channel = ward.channel
+        channel = managed.channel
         assert channel is not None
         while True:
             try:
@@ -160,87 +162,87 @@ class Keeper:
                 return True
             if message is None:
                 return False
-            self._obey(ward, message, descriptors)
+            self._handle_message(managed, message, descriptors)
 
-    def _part(self, ward: Ward) -> None:
+    def _close_channel(self, managed: ManagedProcess) -> None:
         """Handles the last messages of a process that has exited, then closes its channel."""
-        if ward.channel is not None:
-            self._hear(ward)
-            self.poller.unregister(ward.channel.fileno())
-            ward.channel.close()
-            ward.channel = None
+        if managed.channel is not None:
+            self._read_messages(managed)
+            self.poller.unregister(managed.channel.fileno())
+            managed.channel.close()
+            managed.channel = None
 
-    def _obey(self, ward: Ward, message: dict[str, object], descriptors: list[int]) -> None:
+    def _handle_message(self, managed: ManagedProcess, message: dict[str, object], descriptors: list[int]) -> None:
         operation, name = message.get("op"), str(message.get("name", ""))
-        if operation == "put" and descriptors and (name in ward.stored or len(ward.stored) < MAX_STORED):
-            for fd in ward.stored.pop(name, []):
+        if operation == "put" and descriptors and (name in managed.stored or len(managed.stored) < MAX_STORED):
+            for fd in managed.stored.pop(name, []):
                 os.close(fd)
-            ward.stored[name] = descriptors
+            managed.stored[name] = descriptors
             return
         for fd in descriptors:
             os.close(fd)
         if operation == "drop":
-            for fd in ward.stored.pop(name, []):
+            for fd in managed.stored.pop(name, []):
                 os.close(fd)
         elif operation in ("start", "rest"):
-            for other in self.wards:
+            for other in self.managed_processes:
                 # A disabled process is not killed. It exits by itself when it has finished its work.
-                other.wanted = operation == "start" if other.name == name else other.wanted
-        elif ward.name == SUPERVISOR and operation == "consumed":
+                other.enabled = operation == "start" if other.name == name else other.enabled
+        elif managed.name == SUPERVISOR and operation == "consumed":
             size = os.fstat(self.journal).st_size
             if size >= JOURNAL_EMPTY_BYTES and message.get("offset") == size:
-                self._renew_journal(b"")
-        elif ward.name == SUPERVISOR and operation == "shutdown":
+                self._rotate_journal(b"")
+        elif managed.name == SUPERVISOR and operation == "shutdown":
             self.stopping = True
 
-    def _collect(self) -> None:
+    def _reap_children(self) -> None:
         """Journals and then reaps every exited child, and notifies the supervisor."""
-        for ward in self.wards:
-            ended = os.waitid(os.P_PID, ward.pid, os.WEXITED | os.WNOHANG) if ward.pid else None
-            if ended is not None:
-                self._ward_ended(ward, ended.si_status)
+        for managed in self.managed_processes:
+            exited = os.waitid(os.P_PID, managed.pid, os.WEXITED | os.WNOHANG) if managed.pid else None
+            if exited is not None:
+                self._on_managed_exit(managed, exited.si_status)
         was_full, self.is_full = self.is_full, False
         journaled = False
         while True:
             try:
-                ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             except ChildProcessError:
                 break
-            if ended is None or any(ward.pid == ended.si_pid for ward in self.wards):
+            if exited is None or any(managed.pid == exited.si_pid for managed in self.managed_processes):
                 break  # a managed process has just exited; its SIGCHLD triggers another round
-            status = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
-            line = f"{ended.si_pid} {start_time(ended.si_pid)} {status} {time.time_ns() // 1_000_000}\n"
+            status = exited.si_status if exited.si_code == os.CLD_EXITED else -exited.si_status
+            line = f"{exited.si_pid} {start_time(exited.si_pid)} {status} {time.time_ns() // 1_000_000}\n"
             try:
                 append(self.journal, line.encode())
             except OSError as error:
                 # Leave the zombie unreaped, so that the kernel keeps its status until the write succeeds.
                 self.is_full = True
                 if not was_full:
-                    say(f"cannot write exits to {self.journal_path}: {error.strerror}; free some disk space", ERROR)
+                    _log(f"cannot write exits to {self.journal_path}: {error.strerror}; free some disk space", ERROR)
                 break
-            os.waitpid(ended.si_pid, 0)
+            os.waitpid(exited.si_pid, 0)
             journaled = True
         if journaled:
-            self._bound_journal()
+            self._trim_journal()
             self._wake_supervisor()
 
     def _wake_supervisor(self) -> None:
-        for ward in self.wards:
-            if ward.name == SUPERVISOR and ward.channel is not None and not ward.outbox:
+        for managed in self.managed_processes:
+            if managed.name == SUPERVISOR and managed.channel is not None and not managed.outbox:
                 try:
-                    fdstore.send(ward.channel, {"op": "exits"}, flags=socket.MSG_DONTWAIT)
+                    fdstore.send(managed.channel, {"op": "exits"}, flags=socket.MSG_DONTWAIT)
                 except OSError:
                     # If the socket is full, notifications are already pending. If the supervisor is dead, its successor
                     # reads the journal at start-up.
                     continue
 
-    def _bound_journal(self) -> None:
+    def _trim_journal(self) -> None:
         if os.fstat(self.journal).st_size > JOURNAL_MAX_BYTES:
             with open(self.journal_path, "rb") as file:
-                self._renew_journal(file.read()[JOURNAL_MAX_BYTES // 2 :].partition(b"\n")[2])
-            say("discarded the older half of the unread exit journal; exit codes may be lost", ERROR)
+                self._rotate_journal(file.read()[JOURNAL_MAX_BYTES // 2 :].partition(b"\n")[2])
+            _log("discarded the older half of the unread exit journal; exit codes may be lost", ERROR)
 
-    def _renew_journal(self, content: bytes) -> None:
+    def _rotate_journal(self, content: bytes) -> None:
         """Replaces the journal with a new file, if disk space allows. The reader detects this by the new inode."""
         path = f"{self.journal_path}.new"
         try:
@@ -252,34 +254,37 @@ class Keeper:
                 os.close(fd)
                 raise
         except OSError as error:
-            say(f"cannot rotate the exit journal: {error}")
+            _log(f"cannot rotate the exit journal: {error}")
             return
         os.close(self.journal)
         self.journal = fd
 
-    def _ward_ended(self, ward: Ward, status: int) -> None:
+    def _on_managed_exit(self, managed: ManagedProcess, status: int) -> None:
         now = time.monotonic()
-        ward.pid = 0
-        self._part(ward)
-        if now - ward.started_at >= BACKOFF_RESET_S:
-            ward.delay_s = 0.0
-        ward.start_at = now + ward.delay_s
-        then = f"restarting in {ward.delay_s:.2f} s" if ward.wanted else "it is disabled"
-        say(f"process {ward.name} exited (status {status}); {then}", INFO if status in (0, signal.SIGTERM) else ERROR)
-        ward.delay_s = min(max(ward.delay_s * 2, BACKOFF_FIRST_S), BACKOFF_LAST_S)
+        managed.pid = 0
+        self._close_channel(managed)
+        if now - managed.started_at >= BACKOFF_RESET_S:
+            managed.delay_s = 0.0
+        managed.start_at = now + managed.delay_s
+        next_step = f"restarting in {managed.delay_s:.2f} s" if managed.enabled else "it is disabled"
+        _log(
+            f"process {managed.name} exited (status {status}); {next_step}",
+            INFO if status in (0, signal.SIGTERM) else ERROR,
+        )
+        managed.delay_s = min(max(managed.delay_s * 2, BACKOFF_FIRST_S), BACKOFF_LAST_S)
 
-    def _stop_wards(self) -> None:
+    def _stop_managed_processes(self) -> None:
         deadline = time.monotonic() + 3.0
-        for ward in self.wards:
-            if ward.pid:
-                os.kill(ward.pid, signal.SIGTERM)
-        while any(ward.pid for ward in self.wards):
+        for managed in self.managed_processes:
+            if managed.pid:
+                os.kill(managed.pid, signal.SIGTERM)
+        while any(managed.pid for managed in self.managed_processes):
             pid, _ = os.waitpid(-1, os.WNOHANG)
-            for ward in self.wards:
-                if ward.pid == pid:
-                    ward.pid = 0
-                elif ward.pid and time.monotonic() > deadline:
-                    os.kill(ward.pid, signal.SIGKILL)
+            for managed in self.managed_processes:
+                if managed.pid == pid:
+                    managed.pid = 0
+                elif managed.pid and time.monotonic() > deadline:
+                    os.kill(managed.pid, signal.SIGKILL)
             if pid == 0:
                 time.sleep(0.005)
 
@@ -287,7 +292,7 @@ class Keeper:
 def open_journal(path: str, flags: int = 0) -> int:
     """Opens a journal and preallocates space, so that a few thousand exits can be recorded on a full disk."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | flags, 0o600)
-    process.set_room_aside(fd, JOURNAL_ROOM_BYTES)
+    process.preallocate(fd, JOURNAL_RESERVED_BYTES)
     return fd
 
 
@@ -313,7 +318,7 @@ def sealed_program(path: str) -> str:
         tree = mounts.open_tree(mounts.AT_FDCWD, os.path.realpath(path), mounts.OPEN_TREE_CLONE)
         mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY)
     except Exception as error:
-        say(f"cannot seal {path}: {error}")
+        _log(f"cannot seal {path}: {error}")
         return path
     return f"/proc/self/fd/{tree}"
 
@@ -335,7 +340,7 @@ def start_time(pid: int) -> int:
         os.close(fd)
 
 
-class Complaints(io.TextIOBase):
+class BestEffortStderr(io.TextIOBase):
     """A standard error stream that ignores write errors, for processes that must survive a full disk."""
 
     def write(self, text: str) -> int:
@@ -347,19 +352,19 @@ class Complaints(io.TextIOBase):
         return len(text)
 
 
-def say(text: str, priority: int = WARNING) -> None:
+def _log(text: str, priority: int = WARNING) -> None:
     """Writes a line to the keeper's log."""
     log(priority, f"keeper: {text}")
 
 
-def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[Ward]]:
+def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedProcess]]:
     """Returns the root, the supervisor's arguments and the other managed processes.
 
     This avoids argparse, which would add a megabyte to the process.
     """
     root = ""
     supervisor: list[str] = []
-    extra: list[Ward] = []
+    extra: list[ManagedProcess] = []
     position = 0
     while position < len(arguments):
         if position + 1 == len(arguments):
@@ -367,7 +372,7 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[Ward]]:
         option, value = arguments[position], arguments[position + 1]
         if option in ("--ward", "--ward-on-demand"):
             name, _, argv = value.partition("=")
-            extra.append(Ward(name, [str(word) for word in json.loads(argv)], wanted=option == "--ward"))
+            extra.append(ManagedProcess(name, [str(word) for word in json.loads(argv)], enabled=option == "--ward"))
         elif option in ("--root", "--cgroup-parent", "--pool"):
             root = value if option == "--root" else root
             supervisor += [option, value]
@@ -381,23 +386,23 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[Ward]]:
 
 def main(arguments: list[str]) -> int:
     """Runs the keeper: --root ROOT --cgroup-parent PARENT [--pool N] [--ward[-on-demand] NAME=JSON_ARGV ...]."""
-    sys.stderr = Complaints()
+    sys.stderr = BestEffortStderr()
     root, supervisor, extra = parse_arguments(arguments)
     os.makedirs(root, 0o700, exist_ok=True)
     lock = os.open(f"{root}/keeper.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        say(f"already running for {root}", INFO)
+        _log(f"already running for {root}", INFO)
         return 0
     os.ftruncate(lock, 0)
     os.write(lock, f"{os.getpid()}\n".encode())
     # Each container needs several descriptors, here and in the managed processes, which inherit the limit.
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     argv = [sys.executable, "-I", "-m", "orch_runtime.supervisor.main", *supervisor]
-    keeper = Keeper(root, [Ward(SUPERVISOR, argv), *extra])
-    say("started", INFO)
+    keeper = Keeper(root, [ManagedProcess(SUPERVISOR, argv), *extra])
+    _log("started", INFO)
     keeper.run()
     return 0
 

@@ -37,7 +37,7 @@ def _bundle_plan(arguments: argparse.Namespace) -> Plan:
         config = json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
         raise InvalidConfig(
-            str(path), f"{error.strerror}; --bundle must name a folder with config.json and a rootfs"
+            str(path), f"{error.strerror}; --bundle must name a directory with config.json and a rootfs"
         ) from error
     except ValueError as error:
         raise InvalidConfig(str(path), f"is not valid JSON: {error}") from error
@@ -99,7 +99,7 @@ def _state(client: RuntimeClient, arguments: argparse.Namespace) -> int:
 
 
 def _kill(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    client.kill(arguments.id, signal_number(arguments.signal), everyone=arguments.all)
+    client.kill(arguments.id, signal_number(arguments.signal), all_processes=arguments.all)
     return 0
 
 
@@ -166,7 +166,7 @@ Command = Callable[[RuntimeClient, argparse.Namespace], int]
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="orch-runtime", description="The container runtime of orch.")
-    parser.add_argument("--root", default=DEFAULT_ROOT, help=f"state folder of the keeper (default {DEFAULT_ROOT})")
+    parser.add_argument("--root", default=DEFAULT_ROOT, help=f"state directory of the keeper (default {DEFAULT_ROOT})")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
     def add(name: str, command: Command | None, text: str, *, container: bool = True) -> argparse.ArgumentParser:

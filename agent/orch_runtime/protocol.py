@@ -202,16 +202,16 @@ def decode(data: bytes) -> dict[str, Any]:
     return message
 
 
-def answer_of(message: Mapping[str, Any]) -> dict[str, Any]:
+def parse_response(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the result in a response, or raises the error that it reports."""
     error = message.get("error")
     if isinstance(error, dict):
-        raise failure_of(error)
+        raise parse_error(error)
     ok = message.get("ok")
     return ok if isinstance(ok, dict) else {}
 
 
-def failure_of(error: Mapping[str, Any]) -> RuntimeFailure | KernelError:
+def parse_error(error: Mapping[str, Any]) -> RuntimeFailure | KernelError:
     """Rebuilds the exception from an error response."""
     return from_wire(str(error.get("kind", "")), str(error.get("message", "")), dict(error))
 
@@ -252,12 +252,12 @@ __all__ = [
     "ExitEvent",
     "NetworkStats",
     "OomEvent",
-    "answer_of",
     "decode",
     "encode",
-    "failure_of",
+    "parse_error",
     "parse_event",
     "parse_exec",
+    "parse_response",
     "parse_state",
     "parse_stats",
 ]

@@ -41,9 +41,9 @@ else:
         return cls
 
 
-def replace(given: _T, **changes: Any) -> _T:
+def replace(source: _T, **changes: Any) -> _T:
     """Returns a copy of a value with some fields changed."""
-    return type(given)(**{**vars(given), **changes})
+    return type(source)(**{**vars(source), **changes})
 
 
 class _Settings:
@@ -65,12 +65,12 @@ def read_json(text: str) -> Any:
         ValueError: The text is not valid JSON.
         RecursionError: The document is nested too deeply.
     """
-    given = text.strip(_SPACE)
+    source = text.strip(_SPACE)
     try:
-        found, end = _json.make_scanner(_Settings())(given, 0)  # type: ignore[arg-type]  # it reads these attributes only
+        found, end = _json.make_scanner(_Settings())(source, 0)  # type: ignore[arg-type]  # it reads these attributes only
     except Exception:  # invalid JSON, or a newer Python whose private scanner has changed
         end = -1
-    if end != len(given):
+    if end != len(source):
         import json  # noqa: PLC0415 -- slow to import
 
         return json.loads(text)

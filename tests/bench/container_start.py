@@ -86,7 +86,7 @@ class Bench:
         config = self._config()
         config["process"]["args"] = args
         if filtered:
-            config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.here())
+            config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
         return compile_config(
             config, rootfs=rootfs, container_id=name, log=LogOptions(str(self.folder / f"{name}.log")) if log else None
         )

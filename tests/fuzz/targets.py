@@ -150,7 +150,7 @@ def dns_answer(data: bytes) -> None:
 
 
 def seccomp(source: str) -> None:
-    host = seccomp_profile.Host.of("x86_64", "6.1.0")
+    host = seccomp_profile.Host.from_uname("x86_64", "6.1.0")
     seccomp_profile.resolve_profile(seccomp_profile.read_profile(source), ["CAP_CHOWN"], host)
 
 

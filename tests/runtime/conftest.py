@@ -15,22 +15,22 @@ from runtime.oci_bundle import OciRoot
 from runtime.runtime_node import BUSYBOX, RuntimeNode, make_busybox_rootfs, wait_for
 
 
-def _mounts(folder: str) -> list[str]:
-    return [line for line in Path("/proc/self/mountinfo").read_text().splitlines() if folder in line]
+def _mounts(directory: str) -> list[str]:
+    return [line for line in Path("/proc/self/mountinfo").read_text().splitlines() if directory in line]
 
 
 def _groups(top: str) -> list[str]:
     return [str(path) for path in Path("/sys/fs/cgroup").glob(f"*/{top}")]
 
 
-def _processes(folder: str) -> list[str]:
+def _processes(directory: str) -> list[str]:
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
             command = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:
             continue
-        if folder in command:
+        if directory in command:
             found.append(f"{entry.name}: {command}")
     return found
 
@@ -42,28 +42,28 @@ def busybox_rootfs() -> Iterator[Path]:
         pytest.skip("containers need root")
     if not Path(BUSYBOX).exists():
         pytest.skip("busybox-static is not installed")
-    with tempfile.TemporaryDirectory(prefix="orch-rootfs-") as folder:
-        yield make_busybox_rootfs(Path(folder) / "rootfs")
+    with tempfile.TemporaryDirectory(prefix="orch-rootfs-") as directory:
+        yield make_busybox_rootfs(Path(directory) / "rootfs")
 
 
 def _node(rootfs: Path) -> Iterator[RuntimeNode]:
     # Prefer tmpfs, as on a real node, where ROOT is under /run.
     base = "/dev/shm" if Path("/dev/shm").is_dir() else None
-    folder = Path(tempfile.mkdtemp(prefix="orch-test-", dir=base))
-    node = RuntimeNode(folder, rootfs, folder.name.removeprefix("orch-test-"))
+    directory = Path(tempfile.mkdtemp(prefix="orch-test-", dir=base))
+    node = RuntimeNode(directory, rootfs, directory.name.removeprefix("orch-test-"))
     node.start()
     try:
         yield node
     finally:
         node.stop()
         try:
-            wait_for(lambda: not _processes(str(folder)), f"processes left: {_processes(str(folder))}", 5.0)
-            assert _mounts(str(folder)) == []
+            wait_for(lambda: not _processes(str(directory)), f"processes left: {_processes(str(directory))}", 5.0)
+            assert _mounts(str(directory)) == []
             wait_for(lambda: not _groups(node.top_cgroup), f"groups left: {_groups(node.top_cgroup)}", 5.0)
         finally:
             log = node.root / "keeper.log"
             print(log.read_text()[-4000:] if log.exists() else "")  # shown with a failure
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 @pytest.fixture(scope="module")
@@ -88,13 +88,13 @@ def client(node: RuntimeNode) -> Iterator[RuntimeClient]:
 @pytest.fixture(scope="module")
 def oci(busybox_rootfs: Path) -> Iterator[OciRoot]:
     """An OCI root with a writable rootfs, checked for leaked cgroups and mounts."""
-    folder = Path(tempfile.mkdtemp(prefix="orch-oci-"))
-    shutil.copytree(busybox_rootfs, folder / "rootfs", symlinks=True)
-    root = OciRoot(folder, folder / "rootfs")
+    directory = Path(tempfile.mkdtemp(prefix="orch-oci-"))
+    shutil.copytree(busybox_rootfs, directory / "rootfs", symlinks=True)
+    root = OciRoot(directory, directory / "rootfs")
     try:
         yield root
     finally:
         root.clean()
         mounts = Path("/proc/self/mountinfo").read_text()
-        shutil.rmtree(folder)
-        assert str(folder) not in mounts
+        shutil.rmtree(directory)
+        assert str(directory) not in mounts

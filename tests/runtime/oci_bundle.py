@@ -16,11 +16,11 @@ from orch_runtime.config import default_config
 class OciRoot:
     """A private `--root` whose containers share one parent cgroup."""
 
-    def __init__(self, folder: Path, rootfs: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, rootfs: Path) -> None:
+        self.directory = directory
         self.rootfs = rootfs
         self.top = f"orch-test-{uuid.uuid4().hex[:8]}"
-        self.root = folder / "root"
+        self.root = directory / "root"
         self.program = [str(Path(sys.executable).with_name("orch-runtime"))]
 
     def config(self, *args: str) -> dict[str, Any]:
@@ -32,10 +32,10 @@ class OciRoot:
     def bundle(self, container_id: str, config: dict[str, Any]) -> Path:
         """Writes a bundle and returns its directory."""
         config["linux"].setdefault("cgroupsPath", f"/{self.top}/{container_id}")
-        folder = self.folder / f"bundle-{container_id}"
-        folder.mkdir(exist_ok=True)
-        (folder / "config.json").write_text(json.dumps(config))
-        return folder
+        directory = self.directory / f"bundle-{container_id}"
+        directory.mkdir(exist_ok=True)
+        (directory / "config.json").write_text(json.dumps(config))
+        return directory
 
     def words(self, *words: str) -> list[str]:
         """Returns the command line of one command."""

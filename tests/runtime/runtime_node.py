@@ -13,8 +13,8 @@ from typing import Any
 
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import compile_config, default_config
-from orch_runtime.daemon import answers, ensure_keeper
-from orch_runtime.errors import Unavailable
+from orch_runtime.daemon import ensure_keeper, is_listening
+from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.plan import LogOptions, OverlayRootfs, Plan
 from orch_runtime.protocol import ContainerState, ExitEvent
 
@@ -86,9 +86,9 @@ def make_busybox_rootfs(path: Path) -> Path:
 class RuntimeNode:
     """A running keeper and supervisor, with helpers for building plans."""
 
-    def __init__(self, folder: Path, rootfs: Path, name: str) -> None:
-        self.root = folder / "run"
-        self.folder = folder
+    def __init__(self, directory: Path, rootfs: Path, name: str) -> None:
+        self.root = directory / "run"
+        self.directory = directory
         self.rootfs = rootfs
         self.cgroup_parent = f"/orch-test-{name}/node"
         self.top_cgroup = f"orch-test-{name}"
@@ -119,7 +119,7 @@ class RuntimeNode:
         config = default_config(args=args, hostname="box")
         if change is not None:
             change(config)
-        layers = self.folder / "layers" / container_id
+        layers = self.directory / "layers" / container_id
         for part in ("upper", "work"):
             (layers / part).mkdir(parents=True, exist_ok=True)
         return compile_config(
@@ -132,7 +132,7 @@ class RuntimeNode:
 
     def log_path(self, container_id: str) -> Path:
         """Returns the path of a container's log."""
-        return self.folder / f"{container_id}.log"
+        return self.directory / f"{container_id}.log"
 
     def output(self, container_id: str, stream: str = "") -> str:
         """Returns a container's output."""
@@ -140,7 +140,9 @@ class RuntimeNode:
         records = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
         return "".join(record["log"] for record in records if stream in ("", record["stream"]))
 
-    def run_to_end(self, client: RuntimeClient, plan: Plan, timeout_s: float = 15.0) -> tuple[ContainerState, str]:
+    def run_to_completion(
+        self, client: RuntimeClient, plan: Plan, timeout_s: float = 15.0
+    ) -> tuple[ContainerState, str]:
         """Runs a container to completion, deletes it and returns its final state and output."""
         client.run(plan)
         state = self.wait_exit(client, plan["id"], timeout_s)
@@ -172,13 +174,13 @@ class RuntimeNode:
         kill_and_wait(pids["keeper"])
         if with_supervisor:
             kill_and_wait(pids["supervisor"])
-        wait_for(lambda: not answers(str(self.root)), "silence of the supervisor")
+        wait_for(lambda: not is_listening(str(self.root)), "silence of the supervisor")
 
     def stop(self) -> None:
         """Stops the runtime and cleans up."""
         try:
             client = self.client()
-        except Unavailable:
+        except RuntimeUnavailable:
             self.start()
             client = self.client()
         with client:

@@ -78,7 +78,7 @@ def test_a_copied_file_is_private_and_limited(node: RuntimeNode, client: Runtime
     mount = {"destination": "/etc/hosts", "type": "bind", "source": str(source), "options": ["x-orch.copy"]}
     script = "cd /etc; echo two >> hosts; cat hosts; busybox chmod 0 hosts; dd if=/dev/zero of=hosts bs=1M count=4"
     plan = node.plan(["sh", "-c", script], change=lambda config: config["mounts"].append(mount))
-    _, output = node.run_to_end(client, plan)
+    _, output = node.run_to_completion(client, plan)
     assert "one\ntwo\n" in output
     assert "No space left" in output
     assert (source.read_text(), source.stat().st_mode) == ("one\n", before)

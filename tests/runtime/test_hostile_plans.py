@@ -110,4 +110,4 @@ def test_subpath_link_stays_in_its_volume(node: RuntimeNode, client: RuntimeClie
     (volume / "link").symlink_to(tmp_path)
     mount = {"destination": "/m", "type": "bind", "source": str(volume), "options": ["x-orch.subpath=link"]}
     plan = node.plan(["ls", "/m"], change=lambda config: config["mounts"].append(mount))
-    assert node.run_to_end(client, plan)[1] == "inside\n"
+    assert node.run_to_completion(client, plan)[1] == "inside\n"

@@ -21,7 +21,7 @@ def test_foreground_run(oci: OciRoot) -> None:
 
 def test_life_cycle(oci: OciRoot) -> None:
     """create, start, exec, ps, update, pause, resume, kill and delete follow the OCI specification's states."""
-    pid_file = oci.folder / "pid"
+    pid_file = oci.directory / "pid"
     assert oci.detached("create", "life", oci.config("sleep", "100"), "--pid-file", str(pid_file)) == 0
     state = oci.state("life")
     assert (state["status"], state["pid"]) == ("created", int(pid_file.read_text()))
@@ -50,16 +50,16 @@ def test_failed_start_cleans_up(oci: OciRoot) -> None:
     assert (missing.returncode, "nope: executable file not found" in missing.stderr) == (127, True)
     config = oci.config("true")
     config["mounts"].append({"destination": "/x", "type": "bind", "source": "/does/not/exist", "options": ["bind"]})
-    failed = oci.run("bad", config, "--pid-file", str(oci.folder / "never"))
+    failed = oci.run("bad", config, "--pid-file", str(oci.directory / "never"))
     assert failed.returncode == 1
     assert "/does/not/exist: No such file" in failed.stderr
-    log = oci.folder / "log"
+    log = oci.directory / "log"
     config = oci.config("true")
     config["process"]["cwd"] = "relative"
     bundle = str(oci.bundle("bad", config))
     assert oci.command("--log", str(log), "--log-format", "json", "create", "-b", bundle, "bad").returncode == 1
     assert json.loads(log.read_text())["msg"] == "process.cwd: must be an absolute path, not 'relative'"
-    assert not (oci.folder / "never").exists()
+    assert not (oci.directory / "never").exists()
     assert oci.groups() == []
 
 
@@ -71,10 +71,10 @@ def test_user_namespace(oci: OciRoot) -> None:
     config["linux"]["gidMappings"] = [{"containerID": 0, "hostID": 100000, "size": 65536}]
     config["hostname"] = "inner"
     config["linux"]["sysctl"] = {}  # the default range of groups is wider than what is mapped
-    os.chmod(oci.folder, 0o755)  # noqa: PTH101 -- the mapped user has to reach the rootfs
-    for folder in (oci.rootfs, oci.rootfs / "dev"):
-        folder.mkdir(exist_ok=True)
-        os.chown(folder, 100000, 100000)
+    os.chmod(oci.directory, 0o755)  # noqa: PTH101 -- the mapped user has to reach the rootfs
+    for directory in (oci.rootfs, oci.rootfs / "dev"):
+        directory.mkdir(exist_ok=True)
+        os.chown(directory, 100000, 100000)
     try:
         result = oci.run("userns", config)
     finally:
@@ -86,7 +86,7 @@ def test_user_namespace(oci: OciRoot) -> None:
 
 def test_hooks_run_in_order_with_the_state(oci: OciRoot) -> None:
     """Hooks run in the specified order and receive the container's state on standard input."""
-    log = oci.folder / "hooks"
+    log = oci.directory / "hooks"
     config = oci.config("true")
     stages = ("prestart", "createRuntime", "createContainer", "poststart", "poststop")
     config["hooks"] = {
@@ -123,7 +123,7 @@ def test_terminal_is_sent_over_the_console_socket(oci: OciRoot) -> None:
     """The program runs on a terminal from the container's devpts, and the caller receives the master."""
     config = oci.config("sh", "-c", "tty; stty size")
     config["process"].update(terminal=True, consoleSize={"height": 33, "width": 99})
-    path = oci.folder / "console"
+    path = oci.directory / "console"
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))
         listener.listen(1)
@@ -143,7 +143,7 @@ def test_terminal_is_sent_over_the_console_socket(oci: OciRoot) -> None:
 def test_host_descriptors_do_not_leak(oci: OciRoot) -> None:
     """The container inherits the caller's descriptors only if they are explicitly preserved."""
     script = "ls /proc/self/fd | wc -l; cat <&3 2>/dev/null"
-    with (oci.folder / "secret").open("w+") as file:
+    with (oci.directory / "secret").open("w+") as file:
         file.write("preserved\n")
         file.flush()
         os.lseek(file.fileno(), 0, os.SEEK_SET)

@@ -36,7 +36,7 @@ class Engine:
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         return self.call("run", *self._run_flags, *words)
 
-    def said(self, *words: str) -> str:
+    def output(self, *words: str) -> str:
         """Runs a command that must succeed and returns its output."""
         done = self.call(*words)
         assert done.returncode == 0, f"{words}: {done.stderr}"
@@ -44,24 +44,24 @@ class Engine:
 
 
 @contextmanager
-def _folder_and_group() -> Iterator[tuple[Path, str]]:
+def _directory_and_cgroup() -> Iterator[tuple[Path, str]]:
     """Yields a directory and a top-level cgroup name, and ensures that the engine leaves no mounts behind."""
-    folder = Path(tempfile.mkdtemp(prefix="orch-engine-"))
+    directory = Path(tempfile.mkdtemp(prefix="orch-engine-"))
     top = f"orch-test-{uuid.uuid4().hex[:8]}"
     try:
-        yield folder, top
+        yield directory, top
     finally:
         for line in reversed(Path("/proc/self/mountinfo").read_text().splitlines()):
-            if str(folder) in line:
+            if str(directory) in line:
                 subprocess.run(["umount", "-l", line.split()[4]], check=False)
         for path in Path("/sys/fs/cgroup").glob(f"*/{top}"):
             remove_tree(str(path))
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _podman(runtime: str) -> Iterator[Engine]:
-    with _folder_and_group() as (folder, top):
-        words = ["podman", "--root", f"{folder}/root", "--runroot", f"{folder}/run", "--tmpdir", f"{folder}/tmp",
+    with _directory_and_cgroup() as (directory, top):
+        words = ["podman", "--root", f"{directory}/root", "--runroot", f"{directory}/run", "--tmpdir", f"{directory}/tmp",
                  "--storage-driver", "vfs", "--cgroup-manager", "cgroupfs", "--runtime", runtime,
                  "--events-backend", "none"]  # fmt: skip
         engine = Engine(words, (*_PODMAN_LIMITS, "--cgroup-parent", f"/{top}"))
@@ -72,17 +72,17 @@ def _podman(runtime: str) -> Iterator[Engine]:
 
 
 def _dockerd(runtime: str) -> Iterator[Engine]:
-    with _folder_and_group() as (folder, top):
-        words = ["dockerd", "--data-root", f"{folder}/data", "--exec-root", f"{folder}/exec", "--host",
-                 f"unix://{folder}/docker.sock", "--pidfile", f"{folder}/pid", "--bridge", "none", "--iptables=false",
+    with _directory_and_cgroup() as (directory, top):
+        words = ["dockerd", "--data-root", f"{directory}/data", "--exec-root", f"{directory}/exec", "--host",
+                 f"unix://{directory}/docker.sock", "--pidfile", f"{directory}/pid", "--bridge", "none", "--iptables=false",
                  "--ip6tables=false", "--storage-driver", "vfs", "--cgroup-parent", f"/{top}",
                  "--add-runtime", f"orch={runtime}"]  # fmt: skip
-        with (folder / "log").open("wb") as log:
+        with (directory / "log").open("wb") as log:
             daemon = subprocess.Popen(
                 ["unshare", "--mount", "--propagation", "private", *words], stdout=log, stderr=log,
                 start_new_session=True,
             )  # fmt: skip
-        engine = Engine(["docker", "--host", f"unix://{folder}/docker.sock"], ("--runtime", "orch"))
+        engine = Engine(["docker", "--host", f"unix://{directory}/docker.sock"], ("--runtime", "orch"))
         try:
             wait_for(lambda: engine.call("version").returncode == 0, "dockerd to answer", 25.0)
             yield engine
@@ -106,9 +106,9 @@ def engine(request: pytest.FixtureRequest, busybox_rootfs: Path) -> Iterator[Eng
         pytest.skip(f"not on PATH: {', '.join(missing) or 'orch-runtime'}")
     archive = subprocess.run(["tar", "-C", str(busybox_rootfs), "-c", "."], capture_output=True, check=True).stdout
     engines = {"podman": _podman, "dockerd": _dockerd}[request.param](runtime)
-    for made in engines:
-        assert made.call("import", "-", "bb:1", stdin=archive).returncode == 0
-        yield made
+    for created in engines:
+        assert created.call("import", "-", "bb:1", stdin=archive).returncode == 0
+        yield created
 
 
 def test_an_engine_runs_containers(engine: Engine) -> None:
@@ -121,23 +121,23 @@ def test_an_engine_runs_containers(engine: Engine) -> None:
     script = "echo ready; trap 'echo bye; exit 3' TERM; while :; do sleep 0.1; done"
     started = engine.run("-d", "--name", "c1", "--memory", "64m", "--pids-limit", "50", "bb:1", "sh", "-c", script)
     assert started.returncode == 0, started.stderr
-    wait_for(lambda: engine.said("logs", "c1") == "ready", "the first line of the log", 10.0)
+    wait_for(lambda: engine.output("logs", "c1") == "ready", "the first line of the log", 10.0)
     inside = engine.call("exec", "c1", "sh", "-c", f"cat {_MEMORY_FILES} 2>/dev/null; exit 4")
     assert (inside.returncode, inside.stdout.split()) == (4, [str(64 << 20)])
-    engine.said("update", "--memory", "96m", "--memory-swap", "192m", "c1")
+    engine.output("update", "--memory", "96m", "--memory-swap", "192m", "c1")
     changed = engine.call("exec", "--user", "7:8", "c1", "sh", "-c", f"id -u; cat {_MEMORY_FILES} 2>/dev/null")
     assert changed.stdout.split() == ["7", str(96 << 20)]
 
-    engine.said("pause", "c1")
-    assert "Paused" in engine.said("ps", "--all", "--format", "{{.Status}}")
-    engine.said("unpause", "c1")
-    assert "sh -c" in engine.said("top", "c1")
-    assert int(engine.said("stats", "--no-stream", "--format", "{{.PIDs}}", "c1")) >= 1
+    engine.output("pause", "c1")
+    assert "Paused" in engine.output("ps", "--all", "--format", "{{.Status}}")
+    engine.output("unpause", "c1")
+    assert "sh -c" in engine.output("top", "c1")
+    assert int(engine.output("stats", "--no-stream", "--format", "{{.PIDs}}", "c1")) >= 1
 
-    engine.said("stop", "--time", "10", "c1")
-    assert engine.said("inspect", "--format", "{{.State.ExitCode}}", "c1") == "3"
-    assert engine.said("logs", "c1").split() == ["ready", "bye"]
-    engine.said("rm", "c1")
+    engine.output("stop", "--time", "10", "c1")
+    assert engine.output("inspect", "--format", "{{.State.ExitCode}}", "c1") == "3"
+    assert engine.output("logs", "c1").split() == ["ready", "bye"]
+    engine.output("rm", "c1")
 
 
 def test_engine_terminal_and_volumes(engine: Engine, tmp_path: Path) -> None:

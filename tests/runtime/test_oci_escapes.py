@@ -24,10 +24,10 @@ _EXCHANGE = 2
 @pytest.fixture
 def image(oci: OciRoot) -> Iterator[Path]:
     """A copy of the rootfs that a test may modify."""
-    folder = oci.folder / "image"
-    shutil.copytree(oci.rootfs, folder, symlinks=True)
-    yield folder
-    shutil.rmtree(folder)
+    directory = oci.directory / "image"
+    shutil.copytree(oci.rootfs, directory, symlinks=True)
+    yield directory
+    shutil.rmtree(directory)
 
 
 def _reopen_writable(fd: int) -> str:
@@ -44,10 +44,10 @@ def _reopen_writable(fd: int) -> str:
         finally:
             os._exit(0)
     os.waitpid(child, 0)
-    answer = os.read(reader, 64).decode()
+    response = os.read(reader, 64).decode()
     os.close(reader)
     os.close(writer)
-    return answer
+    return response
 
 
 @pytest.mark.parametrize("by", ["launcher", "module"])
@@ -110,11 +110,11 @@ def test_no_module_is_loaded_from_an_image(oci: OciRoot, image: Path) -> None:
 
 def test_working_directory_cannot_escape_through_descriptors(oci: OciRoot) -> None:
     """Neither `run` nor `exec` reaches the host with a working directory in /proc/self/fd (CVE-2024-21626)."""
-    secret = oci.folder / "secret-of-the-host"
+    secret = oci.directory / "secret-of-the-host"
     secret.write_text("secret\n")
     steal = ["cat", "../" * 20 + str(secret).lstrip("/")]
     assert oci.detached("run", "holder", oci.config("sleep", "100"), "--detach") == 0
-    folder_fd = os.open(oci.folder, os.O_RDONLY)
+    directory_fd = os.open(oci.directory, os.O_RDONLY)
     try:
         for number in range(3, 12):
             cwd = f"/proc/self/fd/{number}"
@@ -124,10 +124,10 @@ def test_working_directory_cannot_escape_through_descriptors(oci: OciRoot) -> No
             assert "secret" not in oci.command("exec", "--cwd", cwd, "holder", *steal).stdout
         bundle = str(oci.bundle("cwd", {**config, "process": {**config["process"], "cwd": "/proc/self/fd/3"}}))
         words = ["run", "--bundle", bundle, "--preserve-fds", "1", "cwd"]
-        handed = oci.command(*words, preexec_fn=lambda: os.dup2(folder_fd, 3), close_fds=False)
-        assert "outside of the container's root" in handed.stderr
+        passed = oci.command(*words, preexec_fn=lambda: os.dup2(directory_fd, 3), close_fds=False)
+        assert "outside of the container's root" in passed.stderr
     finally:
-        os.close(folder_fd)
+        os.close(directory_fd)
         oci.command("delete", "--force", "holder")
 
 
@@ -136,7 +136,7 @@ def test_symlink_race_cannot_redirect_mounts(oci: OciRoot) -> None:
 
     This runs the race of CVE-2021-30465 and CVE-2024-45310 as fast as possible.
     """
-    volume, outside = oci.folder / "volume", oci.folder / "outside-volume"
+    volume, outside = oci.directory / "volume", oci.directory / "outside-volume"
     (volume / "a").mkdir(parents=True)
     outside.mkdir()
     (volume / "b").symlink_to("/" + "../" * 20 + str(outside).lstrip("/"))
@@ -167,7 +167,7 @@ def test_symlink_race_cannot_redirect_mounts(oci: OciRoot) -> None:
 
 def test_image_symlinks_cannot_redirect_mounts(oci: OciRoot, image: Path) -> None:
     """A mount target that links to a host path resolves inside the rootfs, even if the link dangles."""
-    outside = oci.folder / "outside"
+    outside = oci.directory / "outside"
     outside.mkdir()
     (image / "link").symlink_to(outside)
     config = oci.config("sh", "-c", f"echo x > /link/file; ls {outside}")
@@ -204,7 +204,7 @@ def test_symlinks_cannot_redirect_masks_or_the_console(oci: OciRoot, image: Path
         {"destination": "/dev/pts", "type": "devpts", "source": "devpts", "options": ["newinstance"]}
     )
     config["process"]["terminal"] = True
-    path = oci.folder / "covering"
+    path = oci.directory / "covering"
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))
         listener.listen(1)
@@ -215,7 +215,7 @@ def test_symlinks_cannot_redirect_masks_or_the_console(oci: OciRoot, image: Path
 
 def test_sysctl_writes_cannot_be_redirected(oci: OciRoot) -> None:
     """A volume mounted over /proc/sys does not receive sysctl writes (CVE-2025-52881)."""
-    trap = oci.folder / "trap"
+    trap = oci.directory / "trap"
     (trap / "net/ipv4").mkdir(parents=True)
     target = trap / "net/ipv4/ip_forward"
     target.write_text("untouched\n")
@@ -231,7 +231,7 @@ def test_sysctl_writes_cannot_be_redirected(oci: OciRoot) -> None:
 def test_container_state_is_private(oci: OciRoot) -> None:
     """Only the owner can access the state directory and the stored config, which may contain secrets."""
     assert oci.detached("create", "private", oci.config("true")) == 0
-    folder = oci.root / "private"
-    modes = [path.stat().st_mode & 0o777 for path in (oci.root, folder, folder / "config.json")]
+    directory = oci.root / "private"
+    modes = [path.stat().st_mode & 0o777 for path in (oci.root, directory, directory / "config.json")]
     assert oci.command("delete", "--force", "private").returncode == 0
     assert [mode & 0o077 for mode in modes] == [0, 0, 0]

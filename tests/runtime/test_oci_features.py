@@ -35,13 +35,13 @@ def test_shared_mount_namespace_leaks_no_mounts(oci: OciRoot) -> None:
     assert Path(f"/proc/{pid}/ns/mnt").stat().st_ino == Path("/proc/self/ns/mnt").stat().st_ino
     inside = oci.command("exec", "shared", "sh", "-c", "ls /dev/pts/ptmx /proc/1/cmdline; test -e /usr/lib || echo own")
     assert inside.stdout.split() == ["/dev/pts/ptmx", "/proc/1/cmdline", "own"]
-    assert str(oci.folder) not in Path("/proc/self/mountinfo").read_text()
+    assert str(oci.directory) not in Path("/proc/self/mountinfo").read_text()
     assert oci.command("delete", "--force", "shared").returncode == 0
 
 
 def test_idmapped_mounts_shift_ownership(oci: OciRoot) -> None:
     """An idmapped mount shifts file ownership, even without a user namespace."""
-    volume = oci.folder / "owned"
+    volume = oci.directory / "owned"
     volume.mkdir()
     (volume / "file").write_text("")
     config = oci.config("stat", "-c", "%u:%g", "/owned/file")
@@ -49,7 +49,7 @@ def test_idmapped_mounts_shift_ownership(oci: OciRoot) -> None:
     config["mounts"].append({**mount, "uidMappings": _MAPS, "gidMappings": _MAPS})
     result = oci.run("idmap", config)
     if "may not support idmapped mounts" in result.stderr:
-        pytest.skip(f"the file system of {oci.folder} has no idmapped mounts")
+        pytest.skip(f"the file system of {oci.directory} has no idmapped mounts")
     assert (result.stdout, result.stderr) == ("100000:100000\n", "")
 
 
@@ -59,15 +59,15 @@ def test_devices_in_a_user_namespace(oci: OciRoot) -> None:
     config["linux"]["namespaces"].append({"type": "user"})
     config["linux"].update(uidMappings=_MAPS, gidMappings=_MAPS, sysctl={})
     config["linux"]["devices"] = [{"path": "/dev/own", "type": "c", "major": 1, "minor": 5, "uid": 7, "gid": 8}]
-    oci.folder.chmod(0o755)
-    folders = (oci.rootfs, *(path for path in oci.rootfs.iterdir() if path.is_dir()))
-    for folder in folders:
-        os.chown(folder, 100000, 100000)
+    oci.directory.chmod(0o755)
+    directories = (oci.rootfs, *(path for path in oci.rootfs.iterdir() if path.is_dir()))
+    for directory in directories:
+        os.chown(directory, 100000, 100000)
     try:
         assert oci.run("users", config).stdout.split() == ["7:8:1:5", "none"]
     finally:
-        for folder in folders:
-            os.chown(folder, 0, 0)
+        for directory in directories:
+            os.chown(directory, 0, 0)
 
 
 def test_network_devices_move_in_with_their_addresses(oci: OciRoot) -> None:
@@ -98,30 +98,30 @@ def test_scheduling_settings_are_applied(oci: OciRoot) -> None:
         first = min(os.sched_getaffinity(0))
         process = {**config["process"], "args": ["grep", "Cpus_allowed_list", "/proc/self/status"]}
         process["execCPUAffinity"] = {"initial": str(first), "final": str(first)}
-        file = oci.folder / "process.json"
+        file = oci.directory / "process.json"
         file.write_text(json.dumps(process))
         assert oci.command("exec", "--process", str(file), "told").stdout.split()[1] == str(first)
     finally:
         oci.command("delete", "--force", "told")
 
 
-def _answer_one_call(listener: socket.socket, said: dict[str, Any]) -> None:
+def _handle_one_call(listener: socket.socket, output: dict[str, Any]) -> None:
     """Acts as a seccomp agent that receives one system call and fails it with ENOSPC."""
     connection, _ = listener.accept()
     text, descriptors, _, _ = socket.recv_fds(connection, 65536, 1)
     connection.close()
-    said.update(json.loads(text))
+    output.update(json.loads(text))
     # include/uapi/linux/seccomp.h: seccomp_notif and seccomp_notif_resp both start with the notification ID.
     call = bytearray(80)
     fcntl.ioctl(descriptors[0], _SECCOMP_IOCTL_NOTIF_RECV, call)
-    answer = call[:8] + struct.pack("=qiI", 0, -errno.ENOSPC, 0)
-    fcntl.ioctl(descriptors[0], _SECCOMP_IOCTL_NOTIF_SEND, bytearray(answer))
+    response = call[:8] + struct.pack("=qiI", 0, -errno.ENOSPC, 0)
+    fcntl.ioctl(descriptors[0], _SECCOMP_IOCTL_NOTIF_SEND, bytearray(response))
     os.close(descriptors[0])
 
 
 def test_seccomp_agent_handles_calls(oci: OciRoot) -> None:
     """The seccomp agent receives the container's state and decides the result of calls, also for `exec`."""
-    path = oci.folder / "calls.sock"
+    path = oci.directory / "calls.sock"
     config = oci.config("sh", "-c", "mkdir /told; sleep 100")
     config["linux"]["seccomp"] = {
         "defaultAction": "SCMP_ACT_ALLOW",
@@ -132,20 +132,20 @@ def test_seccomp_agent_handles_calls(oci: OciRoot) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))
         listener.settimeout(30)
-        assert "who listens there?" in oci.run("asked", config).stderr
+        assert "check that the seccomp agent is running" in oci.run("asked", config).stderr
         assert oci.command("list", "-q").stdout == ""
         listener.listen(1)
         for words in (["run", "--detach", "--bundle", str(oci.bundle("asked", config))], ["exec"]):
-            said: dict[str, Any] = {}
-            answering = threading.Thread(target=_answer_one_call, args=(listener, said))
-            answering.start()
+            output: dict[str, Any] = {}
+            responder = threading.Thread(target=_handle_one_call, args=(listener, output))
+            responder.start()
             if words == ["exec"]:
                 assert "No space left" in oci.command("exec", "asked", "mkdir", "/told").stderr
             else:
                 nowhere = subprocess.DEVNULL
                 subprocess.run(oci.words(*words, "asked"), stdin=nowhere, stdout=nowhere, stderr=nowhere, check=True)
-            answering.join(30)
-            state = (said["fds"], said["metadata"], said["state"]["id"], said["state"]["status"])
+            responder.join(30)
+            state = (output["fds"], output["metadata"], output["state"]["id"], output["state"]["status"])
             assert state == (["seccompFd"], "about", "asked", "creating")
     assert oci.command("delete", "--force", "asked").returncode == 0
 
@@ -154,17 +154,17 @@ def test_an_ordinary_user_runs_a_container(oci: OciRoot) -> None:
     """A non-root user without subordinate IDs can run a container with a single mapped ID."""
     if not Path("/dev/net/tun").exists():
         pytest.skip("the host that is made for this user has a /dev/net/tun, which this kernel has not")
-    folder = oci.folder / "ordinary"
-    folder.mkdir()
-    ordinary_user.make_folder(folder)
-    home = folder / "home"
+    directory = oci.directory / "ordinary"
+    directory.mkdir()
+    ordinary_user.create_directory(directory)
+    home = directory / "home"
     shutil.copytree(oci.rootfs, home / "rootfs", symlinks=True)
     for path in (home / "rootfs", *(home / "rootfs").iterdir()):
         os.chown(path, ordinary_user.UID, ordinary_user.UID)
-    oci.folder.chmod(0o755)
+    oci.directory.chmod(0o755)
 
     def call(*words: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, ordinary_user.__file__, str(folder), *oci.program, *words]
+        command = [sys.executable, ordinary_user.__file__, str(directory), *oci.program, *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
     assert call("spec", "--rootless").stderr == ""
@@ -181,7 +181,7 @@ def test_an_ordinary_user_runs_a_container(oci: OciRoot) -> None:
 
 def test_readiness_reaches_the_service_manager(oci: OciRoot) -> None:
     """`start` waits for READY=1 and forwards only that and the main PID."""
-    path = oci.folder / "notify.sock"
+    path = oci.directory / "notify.sock"
     script = "echo $NOTIFY_SOCKET; sleep 100"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(path))

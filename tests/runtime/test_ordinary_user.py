@@ -11,20 +11,20 @@ READ_AS_USER = """
 import os, sys
 from pathlib import Path
 from cluster.ordinary_user import UID, expose
-folders = [Path(word) for word in sys.argv[1:]]
-expose(folders)
+directories = [Path(word) for word in sys.argv[1:]]
+expose(directories)
 os.setresuid(UID, UID, UID)
-print(*((folder / "name").read_text() for folder in folders))
+print(*((directory / "name").read_text() for directory in directories))
 """
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts need root")
-def test_folders_below_one_private_home_are_all_reachable(tmp_path: Path) -> None:
+def test_directories_below_one_private_home_are_all_reachable(tmp_path: Path) -> None:
     """The user can read the clone, its virtual environment and the interpreter below a home of mode 0700."""
     tmp_path.chmod(0o700)
-    folders = [tmp_path / name for name in ("clone/.venv", "clone", "tools/python")]
-    for folder in folders:
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "name").write_text(folder.name)
-    command = ["unshare", "--mount", "--propagation=private", sys.executable, "-c", READ_AS_USER, *folders]
+    directories = [tmp_path / name for name in ("clone/.venv", "clone", "tools/python")]
+    for directory in directories:
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "name").write_text(directory.name)
+    command = ["unshare", "--mount", "--propagation=private", sys.executable, "-c", READ_AS_USER, *directories]
     assert subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True) == ".venv clone python\n"

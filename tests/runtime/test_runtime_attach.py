@@ -39,7 +39,7 @@ class Attached:
             seq = client.send("attach", descriptors=[theirs.fileno(), stdout, stderr], id=container_id)
             os.close(stdout)
             os.close(stderr)
-            self.answer = client.wait(seq)
+            self.response = client.wait(seq)
             theirs.close()
             _, rights, _, _ = ours.recvmsg(64, 64)
             self.input = array.array("i", rights[0][2])[0] if rights else -1
@@ -48,21 +48,21 @@ class Attached:
         """Writes to the container's input."""
         assert os.write(self.input, data) == len(data)
 
-    def read_until(self, wanted: bytes, limit_s: float = 20.0) -> bytes:
-        """Reads until `wanted` appears, or until end of file if it is empty."""
+    def read_until(self, expected: bytes, limit_s: float = 20.0) -> bytes:
+        """Reads until `expected` appears, or until end of file if it is empty."""
         deadline = time.monotonic() + limit_s
         got = b""
-        while not wanted or wanted not in got:
+        while not expected or expected not in got:
             ready, _, _ = select.select([self.stdout], [], [], max(deadline - time.monotonic(), 0))
-            assert ready, f"{wanted!r} did not come, but {got!r}"
+            assert ready, f"{expected!r} did not come, but {got!r}"
             data = os.read(self.stdout, 65536)
             if not data:
-                assert not wanted, f"the end came before {wanted!r}: {got!r}"
+                assert not expected, f"the end came before {expected!r}: {got!r}"
                 break
             got += data
         return got
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Detaches from the container."""
         for fd in {self.stdout, self.stderr, self.input} - {-1}:
             os.close(fd)
@@ -80,14 +80,14 @@ def reader(node: RuntimeNode, client: RuntimeClient) -> Iterator[Plan]:
 def test_input_stays_open(node: RuntimeNode, client: RuntimeClient, reader: Plan) -> None:
     """Attached clients can write input and all see the output. The input stays open after they detach."""
     first, second = Attached(client, reader["id"]), Attached(client, reader["id"])
-    assert first.answer == {"stdin": True, "terminal": False}
+    assert first.response == {"stdin": True, "terminal": False}
     first.write(b"one\n")
     assert second.read_until(b"one\n") == b"got one\n"
     first.read_until(b"got one\n")
-    first.leave()
+    first.detach()
     second.write(b"two\n")
     second.read_until(b"got two\n")
-    second.leave()
+    second.detach()
     assert client.state(reader["id"]).status == "running"
     wait_for(lambda: node.output(reader["id"]) == "got one\ngot two\n", "the log")
 
@@ -98,7 +98,7 @@ def test_terminal(node: RuntimeNode, client: RuntimeClient, *, init: bool) -> No
     plan = node.plan(["sh"], change=with_terminal, stdin=True, init=init)
     client.run(plan)
     attached = Attached(client, plan["id"])
-    assert attached.answer == {"stdin": True, "terminal": True}
+    assert attached.response == {"stdin": True, "terminal": True}
     size = struct.unpack("4H", fcntl.ioctl(attached.input, termios.TIOCGWINSZ, b"\0" * 8))
     assert size[:2] == (30, 90)
     attached.write(b"tty; [ -c /dev/console ] && echo console > /dev/console; echo $((40+2))\n")
@@ -113,7 +113,7 @@ def test_terminal(node: RuntimeNode, client: RuntimeClient, *, init: bool) -> No
     attached.read_until(b"")
     assert node.wait_exit(client, plan["id"]).exit_code == 7
     client.delete(plan["id"])
-    attached.leave()
+    attached.detach()
     assert "42\r\n" in node.output(plan["id"])
 
 
@@ -127,7 +127,7 @@ def test_prompt_is_not_buffered(node: RuntimeNode, client: RuntimeClient) -> Non
     assert node.output(plan["id"]) == ""
     attached.write(b"you\n")
     assert attached.read_until(b"") == b"hello you\n"
-    attached.leave()
+    attached.detach()
     client.delete(plan["id"], force=True)
 
 
@@ -155,8 +155,8 @@ def test_attachments_survive_supervisor_crash(own_node: RuntimeNode, *, terminal
         attached.read_until(b"got later")
         client.delete(plan["id"], force=True)
     attached.read_until(b"")
-    attached.leave()
-    later.leave()
+    attached.detach()
+    later.detach()
 
 
 @pytest.mark.parametrize("init", [False, True])
@@ -172,7 +172,7 @@ def test_streams_survive_keeper_and_supervisor_crash(own_node: RuntimeNode, *, i
         attached = Attached(client, plan["id"])
         attached.write(b"after\n")
         attached.read_until(b"got after\n")
-        attached.leave()
+        attached.detach()
         client.delete(plan["id"], force=True)
     assert node.output(plan["id"]) == "got after\n"
 
@@ -188,10 +188,10 @@ def test_terminal_survives_keeper_crash(own_node: RuntimeNode) -> None:
         node.start()
         with node.client() as client:
             attached = Attached(client, plan["id"])
-            assert attached.answer == {"stdin": True, "terminal": True}
+            assert attached.response == {"stdin": True, "terminal": True}
             attached.write(f"{word}\n".encode())
             attached.read_until(f"got {word}".encode())
-            attached.leave()
+            attached.detach()
         kill_and_wait(node.pids()["supervisor"])
     with node.client() as client:
         assert client.state(plan["id"]).pid == pid
@@ -212,7 +212,7 @@ def test_slow_client_does_not_block_the_container(node: RuntimeNode, client: Run
     shown = attached.read_until(b"")
     assert b"bytes left out" in shown
     assert shown.endswith(b"end\n")
-    attached.leave()
+    attached.detach()
     client.delete(plan["id"], force=True)
 
 
@@ -221,11 +221,11 @@ def test_without_input(node: RuntimeNode, client: RuntimeClient) -> None:
     plan = node.plan(["sh", "-c", "while [ ! -e /tmp/go ]; do sleep 0.01; done; echo here; cat; echo there >&2"])
     client.run(plan)
     attached = Attached(client, plan["id"])
-    assert (attached.answer, attached.input) == ({"stdin": False, "terminal": False}, -1)
+    assert (attached.response, attached.input) == ({"stdin": False, "terminal": False}, -1)
     client.exec(plan["id"], ["touch", "/tmp/go"])
     assert attached.read_until(b"") == b"here\n"
     assert os.read(attached.stderr, 100) == b"there\n"
-    attached.leave()
+    attached.detach()
     with pytest.raises(WrongState):
         Attached(client, plan["id"])
     client.delete(plan["id"])

@@ -22,21 +22,21 @@ def test_clone_freeze_kill(tmp_path: Path) -> None:
     backend = CgroupV2(mount, f"/orch-test-{os.getpid()}/n")
     try:
         backend.create("c")
-        folder = backend.open_for_clone("c")
-        pid, pidfd = process.clone3(0, folder)
+        directory = backend.open_for_clone("c")
+        pid, pidfd = process.clone3(0, directory)
         if pid == 0:
             while True:
                 os.sched_yield()
-        os.close(folder)
+        os.close(directory)
         assert backend.processes("c") == [pid]
         backend.freeze("c", frozen=True)
         events = Path(f"{mount}/orch-test-{os.getpid()}/n/c/cgroup.events")
         wait_for(lambda: "frozen 1" in events.read_text(), "frozen")
         backend.kill("c")
-        ended = os.waitid(P_PIDFD, pidfd, os.WEXITED)
+        exited = os.waitid(P_PIDFD, pidfd, os.WEXITED)
         os.close(pidfd)
-        assert ended is not None
-        assert ended.si_status == 9
+        assert exited is not None
+        assert exited.si_status == 9
         wait_for(lambda: backend.remove("c"), "removal")
         assert backend.names() == []
     finally:
@@ -46,9 +46,9 @@ def test_clone_freeze_kill(tmp_path: Path) -> None:
 
 def _opens(backend: CgroupV2, *attempts: tuple[str, int]) -> str:
     """Opens devices from a process in the cgroup, and returns y or n for each."""
-    folder = backend.open_for_clone("c")
+    directory = backend.open_for_clone("c")
     reader, writer = os.pipe()
-    pid, pidfd = process.clone3(0, folder)
+    pid, pidfd = process.clone3(0, directory)
     if pid == 0:
         for path, flags in attempts:
             try:
@@ -58,10 +58,10 @@ def _opens(backend: CgroupV2, *attempts: tuple[str, int]) -> str:
                 os.write(writer, b"n")
         os._exit(0)
     os.waitpid(pid, 0)
-    answer = os.read(reader, 64).decode()
-    for fd in (folder, reader, writer, pidfd):
+    response = os.read(reader, 64).decode()
+    for fd in (directory, reader, writer, pidfd):
         os.close(fd)
-    return answer
+    return response
 
 
 def test_device_rules_are_enforced_and_replaced() -> None:

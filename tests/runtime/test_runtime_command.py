@@ -22,12 +22,12 @@ def _command(node: RuntimeNode, *words: str) -> subprocess.CompletedProcess[str]
     )
 
 
-def _bundle(node: RuntimeNode, folder: Path, config: dict[str, Any]) -> str:
-    folder.mkdir()
-    (folder / "rootfs").symlink_to(node.rootfs)
+def _bundle(node: RuntimeNode, directory: Path, config: dict[str, Any]) -> str:
+    directory.mkdir()
+    (directory / "rootfs").symlink_to(node.rootfs)
     config["root"]["path"] = str(node.rootfs)
-    (folder / "config.json").write_text(json.dumps(config))
-    return str(folder)
+    (directory / "config.json").write_text(json.dumps(config))
+    return str(directory)
 
 
 def test_run_in_the_foreground(node: RuntimeNode, tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_error_messages(node: RuntimeNode, tmp_path: Path) -> None:
     config = default_config(args=["true"])
     config["linux"]["seccomp"] = {"defaultAction": "SCMP_ACT_ALLOW", "listenerPath": "/x"}
     refused = _command(node, "run", "-b", _bundle(node, tmp_path / "b", config), "x")
-    assert "linux.seccomp.listenerPath: is for the OCI command line" in refused.stderr
+    assert "linux.seccomp.listenerPath: is supported only by the OCI command line" in refused.stderr
     assert refused.stderr.count("\n") == 1
     unknown = _bundle(node, tmp_path / "c", default_config(args=["nope"]))
     assert _command(node, "run", "-b", unknown, "x").returncode == 127

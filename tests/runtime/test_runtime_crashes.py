@@ -15,7 +15,7 @@ import pytest
 
 from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
-from orch_runtime.errors import SupervisorRefused, Unavailable
+from orch_runtime.errors import RuntimeUnavailable, SupervisorRefused
 from orch_runtime.keeper import sealed_program
 from orch_runtime.plan import Plan
 from orch_runtime.protocol import ContainerState
@@ -24,7 +24,7 @@ from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
 SEED = int(os.environ.get("ORCH_TEST_SEED", "1"))
 
 
-def _persistently_run(node: RuntimeNode, plans: list[Plan]) -> None:
+def _run_with_retries(node: RuntimeNode, plans: list[Plan]) -> None:
     """Runs each container, reconnecting and retrying as the agent does."""
     waiting = {plan["id"]: plan for plan in plans}
     deadline = time.monotonic() + 30
@@ -36,7 +36,7 @@ def _persistently_run(node: RuntimeNode, plans: list[Plan]) -> None:
                 for seq, name in sent.items():
                     client.wait(seq)
                     del waiting[name]
-        except Unavailable:
+        except RuntimeUnavailable:
             continue
 
 
@@ -59,14 +59,14 @@ def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode
         supervisor = node.pids()["supervisor"]
         killer = threading.Timer(choose.random() * 0.05, os.kill, (supervisor, 9))
         killer.start()
-        _persistently_run(node, plans)
+        _run_with_retries(node, plans)
         killer.join()
 
     def all_exited() -> dict[str, ContainerState] | None:
         try:
             with node.client() as client:
                 states = {state.id: state for state in client.list()}
-        except Unavailable:
+        except RuntimeUnavailable:
             return None
         return states if all(state.status == "exited" for state in states.values()) else None
 
@@ -77,7 +77,7 @@ def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode
     for name in expected:
         output = node.output(name).splitlines()
         assert set(output) == {f"line {number}" for number in range(lines)}, f"{name}, seed {SEED}"
-        count = (node.folder / "layers" / name / "upper" / "count").read_text()
+        count = (node.directory / "layers" / name / "upper" / "count").read_text()
         assert count == "x\n", f"{name} ran {len(count.split())} times, seed {SEED}"
 
 
@@ -121,7 +121,7 @@ def test_keeper_and_supervisor_killed_in_each_others_restarts(own_node: RuntimeN
         scripts = [f"echo x >> /count; echo said; sleep {choose.choice([0, 0.1, 0.3])}; exit {code}" for code in codes]
         plans = [node.plan(["sh", "-c", script]) for script in scripts]
         expected |= {plan["id"]: code for plan, code in zip(plans, codes, strict=True)}
-        _persistently_run(node, plans)
+        _run_with_retries(node, plans)
         for _ in range(choose.randrange(3)):
             _kill(_supervisor_of(int((node.root / "keeper.lock").read_text())))
             time.sleep(choose.random() * 0.1)
@@ -133,7 +133,7 @@ def test_keeper_and_supervisor_killed_in_each_others_restarts(own_node: RuntimeN
         states = {name: node.wait_exit(client, name, 30.0) for name in expected}
     for name, state in states.items():
         assert state.exit_code == (expected[name] if state.exit_known else 137), f"{name}, seed {SEED}: {state}"
-        assert (node.folder / "layers" / name / "upper" / "count").read_text() == "x\n", f"{name}, seed {SEED}"
+        assert (node.directory / "layers" / name / "upper" / "count").read_text() == "x\n", f"{name}, seed {SEED}"
         assert set(node.output(name).splitlines()) <= {"said"}, f"{name}, seed {SEED}"
 
 
@@ -208,10 +208,10 @@ def test_exit_while_the_keeper_is_down(own_node: RuntimeNode) -> None:
         for plan, code in zip([*plans, waiting], (41, 42, 43), strict=True):
             state = own_node.wait_exit(client, plan["id"])
             assert state.exit_code == (code if state.exit_known else 137)
-            assert state.exit_known or not _kernel_tells_exits()
+            assert state.exit_known or not _kernel_reports_exits()
 
 
-def _kernel_tells_exits() -> bool:
+def _kernel_reports_exits() -> bool:
     return tuple(int(part) for part in os.uname().release.split(".")[:2]) >= (6, 15)
 
 
@@ -242,12 +242,12 @@ def test_managed_process_restarts_with_its_descriptors(own_node: RuntimeNode, tm
         "time.sleep(60)\n"
     )
     python = str(Path(os.sys.executable))  # type: ignore[attr-defined]
-    own_node.start(wards={"helper": [python, "-I", "-c", program]})
+    own_node.start(managed_processes={"helper": [python, "-I", "-c", program]})
     log = tmp_path / "log"
-    wait_for(lambda: log.exists() and log.read_text().count("\n") == 1, "the ward")
+    wait_for(lambda: log.exists() and log.read_text().count("\n") == 1, "the managed process")
     time.sleep(0.05)
     kill_and_wait(int(log.read_text().split()[0]))
-    wait_for(lambda: log.read_text().count("\n") == 2, "the ward again")
+    wait_for(lambda: log.read_text().count("\n") == 2, "the managed process again")
     assert log.read_text().splitlines()[1].endswith("['pipe']")
 
 
@@ -279,4 +279,4 @@ def test_interpreter_cannot_be_overwritten(busybox_rootfs: Path, tmp_path: Path)
     with pytest.raises(OSError, match="Read-only file system"):
         os.open(f"/proc/self/fd/{handle}", os.O_WRONLY)
     os.close(handle)
-    program.write_text("the folder itself is writable")
+    program.write_text("the directory itself is writable")

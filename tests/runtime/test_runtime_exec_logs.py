@@ -52,10 +52,10 @@ def test_exec_options(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -
     assert client.exec(sleeper["id"], ["nope"]).exit_code == 127
     assert "not found on PATH" in client.exec(sleeper["id"], ["nope"]).output
     assert client.exec(sleeper["id"], ["/etc/passwd"]).exit_code == 126
-    missing = client.exec(sleeper["id"], ["true"], cwd="/nosuch/folder")
+    missing = client.exec(sleeper["id"], ["true"], cwd="/nosuch/directory")
     assert missing.exit_code
-    assert "/nosuch/folder: No such file" in missing.output
-    assert client.exec(sleeper["id"], ["ls", "/nosuch"]).exit_code, "a mistyped folder is not made"
+    assert "/nosuch/directory: No such file" in missing.output
+    assert client.exec(sleeper["id"], ["ls", "/nosuch"]).exit_code, "a mistyped directory is not made"
     with pytest.raises(InvalidConfig):
         client.exec(sleeper["id"], [])
     with pytest.raises(InvalidConfig):
@@ -77,8 +77,8 @@ def test_exec_timeout_and_limit(node: RuntimeNode, client: RuntimeClient, sleepe
 
 def test_many_execs_at_once(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
     """Commands run concurrently and each gets its own response."""
-    wanted = {client.send("exec", id=sleeper["id"], args=["sh", "-c", f"sleep 0.1; exit {n}"]): n for n in range(20)}
-    assert {seq: client.wait(seq)["exit_code"] for seq in wanted} == wanted
+    expected = {client.send("exec", id=sleeper["id"], args=["sh", "-c", f"sleep 0.1; exit {n}"]): n for n in range(20)}
+    assert {seq: client.wait(seq)["exit_code"] for seq in expected} == expected
     client.delete(sleeper["id"], force=True)
 
 
@@ -121,7 +121,7 @@ def test_long_lines_are_split(node: RuntimeNode, client: RuntimeClient) -> None:
 
 def test_rotation(node: RuntimeNode, client: RuntimeClient) -> None:
     """A log is rotated by size, a given number of files is kept, and no line is lost in between."""
-    path = node.folder / "rotated.log"
+    path = node.directory / "rotated.log"
     plan = node.plan(["seq", "1", "3000"], log=LogOptions(str(path), max_bytes=20_000, max_files=3))
     client.run(plan)
     node.wait_exit(client, plan["id"])
@@ -145,8 +145,8 @@ def test_unwritable_log_never_blocks(node: RuntimeNode, client: RuntimeClient) -
 
 def test_log_of_a_symlink_is_refused(node: RuntimeNode, client: RuntimeClient) -> None:
     """A log path that is a symbolic link is not followed."""
-    target = node.folder / "innocent"
-    link = node.folder / "link.log"
+    target = node.directory / "innocent"
+    link = node.directory / "link.log"
     link.symlink_to(target)
     plan = node.plan(["echo", "x"], log=LogOptions(str(link)))
     client.run(plan)

@@ -30,13 +30,13 @@ def sleeper(node: RuntimeNode, client: RuntimeClient) -> Iterator[Plan]:
     client.delete(plan["id"], force=True)
 
 
-def read_until(fd: int, wanted: bytes, limit_s: float = 10.0) -> bytes:
-    """Reads until `wanted` appears, or fails with the output so far."""
+def read_until(fd: int, expected: bytes, limit_s: float = 10.0) -> bytes:
+    """Reads until `expected` appears, or fails with the output so far."""
     deadline = time.monotonic() + limit_s
     got = b""
-    while wanted not in got:
+    while expected not in got:
         ready, _, _ = select.select([fd], [], [], max(deadline - time.monotonic(), 0))
-        assert ready, f"{wanted!r} did not come, but {got!r}"
+        assert ready, f"{expected!r} did not come, but {got!r}"
         got += os.read(fd, 65536)
     return got
 
@@ -71,8 +71,8 @@ def test_pipes(client: RuntimeClient, sleeper: Plan) -> None:
     os.write(stdin, b"hello\n")
     assert read_until(stdout, b"hello\n") == b"hello\n"
     os.close(stdin)
-    answer = client.wait(seq)
-    assert (answer["exit_code"], answer["output"]) == (3, "")
+    response = client.wait(seq)
+    assert (response["exit_code"], response["output"]) == (3, "")
     assert os.read(stderr, 100) == b"bad\n"
     assert os.read(stdout, 100) == b""
     os.close(stdout)
@@ -128,9 +128,9 @@ def test_command_stops_when_its_client_disconnects(node: RuntimeNode, client: Ru
 def test_start_and_failure_are_reported(client: RuntimeClient, sleeper: Plan) -> None:
     """A program that cannot be executed returns the shell's exit code and a reason, also on a terminal."""
     terminal = Terminal(client, sleeper["id"], ["nope"])
-    answer = client.wait(terminal.seq)
-    assert answer["exit_code"] == 127
-    assert "not found" in answer["output"]
+    response = client.wait(terminal.seq)
+    assert response["exit_code"] == 127
+    assert "not found" in response["output"]
     terminal.close()
 
 

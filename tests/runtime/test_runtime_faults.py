@@ -14,7 +14,7 @@ import pytest
 from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import SupervisorRefused
-from orch_runtime.supervisor.engine import MAX_IN_FLIGHT
+from orch_runtime.supervisor.core import MAX_IN_FLIGHT
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 
@@ -31,8 +31,8 @@ def small_node(own_node: RuntimeNode) -> Iterator[RuntimeNode]:
     subprocess.run(["umount", str(own_node.root)], check=True)
 
 
-def _fill(folder: Path) -> Path:
-    filler = folder / "filler"
+def _fill(directory: Path) -> Path:
+    filler = directory / "filler"
     with filler.open("wb", buffering=0) as file:
         try:
             while True:
@@ -61,7 +61,7 @@ def test_exits_on_a_full_disk(small_node: RuntimeNode) -> None:
         filler.unlink()
         status = node.root / "containers" / plans[8]["id"] / "status.json"
         wait_for(status.exists, "the state is written when there is room")
-        assert node.run_to_end(client, node.plan(["true"]))[0].exit_code == 0
+        assert node.run_to_completion(client, node.plan(["true"]))[0].exit_code == 0
 
 
 def _descriptors(pid: int) -> int:
@@ -71,7 +71,7 @@ def _descriptors(pid: int) -> int:
 def test_starts_are_refused_near_the_descriptor_limit(own_node: RuntimeNode) -> None:
     """Near the descriptor limit, starts are refused with a reason, and nothing else fails or leaks."""
     with own_node.client() as client:
-        own_node.run_to_end(client, own_node.plan(["true"]))
+        own_node.run_to_completion(client, own_node.plan(["true"]))
         supervisor = own_node.pids()["supervisor"]
         hard = resource.prlimit(supervisor, resource.RLIMIT_NOFILE)[1]
         resource.prlimit(supervisor, resource.RLIMIT_NOFILE, (_descriptors(supervisor) + 160, hard))
@@ -82,7 +82,7 @@ def test_starts_are_refused_near_the_descriptor_limit(own_node: RuntimeNode) -> 
             client.exec(name, ["touch", "/go"])
         assert [own_node.wait_exit(client, name).exit_code for name in running] == [5] * len(running)
         resource.prlimit(supervisor, resource.RLIMIT_NOFILE, (hard, hard))
-        assert own_node.run_to_end(client, own_node.plan(["true"]))[0].exit_code == 0
+        assert own_node.run_to_completion(client, own_node.plan(["true"]))[0].exit_code == 0
 
 
 def _run_until_refused(node: RuntimeNode, client: RuntimeClient) -> list[str]:
@@ -126,4 +126,4 @@ def test_containers_start_again_after_failed_starts(small_node: RuntimeNode, ope
             with pytest.raises(KernelError, match="No space left"):
                 client.wait(request, 15)
         filler.unlink()
-        assert node.run_to_end(client, node.plan(["true"]))[0].exit_code == 0
+        assert node.run_to_completion(client, node.plan(["true"]))[0].exit_code == 0

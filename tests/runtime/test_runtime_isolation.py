@@ -24,7 +24,7 @@ from runtime.runtime_node import RuntimeNode, wait_for
 
 
 def _shell(node: RuntimeNode, client: RuntimeClient, script: str, **options: Any) -> str:
-    state, output = node.run_to_end(client, node.plan(["sh", "-c", script], **options))
+    state, output = node.run_to_completion(client, node.plan(["sh", "-c", script], **options))
     assert state.exit_code == 0, output
     return output
 
@@ -61,7 +61,7 @@ def test_host_files_are_out_of_reach(node: RuntimeNode, client: RuntimeClient) -
     # Mount targets are to the left of " - ". None may be under a host directory.
     targets = {line.split()[4] for line in output.splitlines() if " - " in line}
     assert "/" in targets
-    assert not [target for target in targets if target.startswith((str(node.folder), "/work", "/mnt"))]
+    assert not [target for target in targets if target.startswith((str(node.directory), "/work", "/mnt"))]
 
 
 def test_capabilities_and_no_new_privileges(node: RuntimeNode, client: RuntimeClient) -> None:
@@ -118,7 +118,7 @@ def test_readonly_rootfs(node: RuntimeNode, client: RuntimeClient) -> None:
 
 def test_binds(node: RuntimeNode, client: RuntimeClient) -> None:
     """Directories and files can be bind-mounted, read-only is enforced, and missing targets are created."""
-    source = node.folder / "data"
+    source = node.directory / "data"
     (source / "sub").mkdir(parents=True)
     (source / "file").write_text("content\n")
 
@@ -139,13 +139,13 @@ def test_binds(node: RuntimeNode, client: RuntimeClient) -> None:
 
 def test_symlinked_target_cannot_escape(node: RuntimeNode, client: RuntimeClient) -> None:
     """A mount target that is a symlink to a host path resolves inside the container's root."""
-    layer = node.folder / "evil"
-    outside = node.folder / "outside"
+    layer = node.directory / "evil"
+    outside = node.directory / "outside"
     outside.mkdir()
     (layer / "inner").mkdir(parents=True)
     (layer / "data").symlink_to(str(outside))
     (layer / "up").symlink_to("../../../../../../../../inner")
-    source = node.folder / "source"
+    source = node.directory / "source"
     source.mkdir()
     (source / "mark").write_text("")
 
@@ -168,7 +168,7 @@ def test_symlinked_target_cannot_escape(node: RuntimeNode, client: RuntimeClient
 
 def test_proc_must_not_be_a_symlink(node: RuntimeNode, client: RuntimeClient) -> None:
     """An image whose /proc is a symlink is rejected, because masks would miss their targets."""
-    layer = node.folder / "proclink"
+    layer = node.directory / "proclink"
     (layer / "elsewhere").mkdir(parents=True)
     (layer / "proc").symlink_to("elsewhere")
     with pytest.raises(StartFailed, match="/proc"):
@@ -177,7 +177,7 @@ def test_proc_must_not_be_a_symlink(node: RuntimeNode, client: RuntimeClient) ->
 
 def test_bind_subpath(node: RuntimeNode, client: RuntimeClient) -> None:
     """Symlinks in a subpath resolve as if the source were `/`, so they cannot reach other host files."""
-    source = node.folder / "shared"
+    source = node.directory / "shared"
     (source / "deep").mkdir(parents=True)
     (source / "deep/file").write_text("inside")
     (source / "in").symlink_to("/deep")
@@ -188,7 +188,7 @@ def test_bind_subpath(node: RuntimeNode, client: RuntimeClient) -> None:
         mount = {"destination": "/d", "type": "bind", "source": str(source), "options": [f"{SUBPATH_OPTION}{part}"]}
         return lambda config: config["mounts"].append(mount)
 
-    _, output = node.run_to_end(client, node.plan(["cat", "/d/file"], change=change("in")))
+    _, output = node.run_to_completion(client, node.plan(["cat", "/d/file"], change=change("in")))
     assert output == "inside"
     for part in ("out", "up", "deep/none"):
         with pytest.raises(StartFailed, match="No such file"):
@@ -225,7 +225,7 @@ def test_many_layers(node: RuntimeNode, client: RuntimeClient) -> None:
     """A root file system of 60 layers with long names starts."""
     layers = []
     for number in range(60):
-        layer = node.folder / "many" / f"layer-{number:03d}-{'x' * 100}"
+        layer = node.directory / "many" / f"layer-{number:03d}-{'x' * 100}"
         layer.mkdir(parents=True)
         (layer / f"f{number}").write_text("")
         layers.append(str(layer))
@@ -242,7 +242,7 @@ def test_default_seccomp_filter(
     """The filter applies to the program and to exec, for any user, with or without no_new_privs."""
 
     def filtered(config: dict[str, Any]) -> None:
-        config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.here())
+        config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
         config["process"]["noNewPrivileges"] = not gains
 
     script = "grep -E '^Seccomp|NoNew' /proc/self/status; unshare -m true; mount -t tmpfs t /tmp; sleep 100"
@@ -290,19 +290,21 @@ def _runs(command: bytes) -> bool:
 
 def test_groups_by_name(node: RuntimeNode, client: RuntimeClient) -> None:
     """Supplementary groups are resolved in the container's /etc/group. An unknown group fails the start."""
-    assert node.run_to_end(client, node.plan(["id", "-G"], user="web", groups=["other"]))[1] == "1001 2000 3000\n"
+    assert (
+        node.run_to_completion(client, node.plan(["id", "-G"], user="web", groups=["other"]))[1] == "1001 2000 3000\n"
+    )
     with pytest.raises(StartFailed, match="'nope' is not in the container's /etc/group"):
         client.run(node.plan(["id", "-G"], groups=["nope"]))
 
 
 def test_the_working_directory_cannot_be_a_descriptor(node: RuntimeNode, client: RuntimeClient) -> None:
-    """The folders that the runtime holds open during setup do not lead out of the container."""
+    """The directories that the runtime holds open during setup do not lead out of the container."""
 
     def starts_outside(fd: int) -> bool:
         is_below_root = ["sh", "-c", f"test {'../' * 20} -ef / && test ! -w kernel/hostname"]
         plan = node.plan(is_below_root, change=lambda config: config["process"].update(cwd=f"/proc/self/fd/{fd}"))
         try:
-            return node.run_to_end(client, plan)[0].exit_code != 0
+            return node.run_to_completion(client, plan)[0].exit_code != 0
         except StartFailed:
             return False
 
@@ -316,9 +318,9 @@ def test_links_to_descriptors_reach_no_host_file(node: RuntimeNode, client: Runt
     for fd in range(3, 10):
         outside = f"/proc/self/fd/{fd}{'/..' * 20}{tmp_path}"
         with pytest.raises(StartFailed):
-            node.run_to_end(client, node.plan([f"{outside}/true"]))
+            node.run_to_completion(client, node.plan([f"{outside}/true"]))
         layer = tmp_path / str(fd)
         (layer / "etc").mkdir(parents=True)
         (layer / "etc/passwd").symlink_to(f"{outside}/passwd")
         with pytest.raises(StartFailed, match="decoy"):
-            node.run_to_end(client, node.plan(["true"], lower=[str(layer)], user="decoy"))
+            node.run_to_completion(client, node.plan(["true"], lower=[str(layer)], user="decoy"))

@@ -51,7 +51,7 @@ def test_pids_limit(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container cannot have more processes than its limit."""
     script = "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 5 & done; wait"
     plan = node.plan(["sh", "-c", script], change=lambda config: config["linux"]["resources"].update(pids={"limit": 5}))
-    state, output = node.run_to_end(client, plan)
+    state, output = node.run_to_completion(client, plan)
     assert state.exit_code != 0
     assert "fork" in output
 

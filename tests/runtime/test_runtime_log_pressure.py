@@ -19,12 +19,12 @@ from runtime.runtime_node import RuntimeNode, wait_for
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 256 KiB."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "small", str(folder)], check=True)
-    yield folder
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "small", str(directory)], check=True)
+    yield directory
     # After a test failure, a container may still have its log open here.
-    subprocess.run(["umount", "--lazy", str(folder)], check=True)
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
 def test_a_full_disk_stops_no_container(node: RuntimeNode, client: RuntimeClient, small_disk: Path) -> None:
@@ -63,13 +63,13 @@ def test_truncated_line_does_not_corrupt_the_next(node: RuntimeNode, client: Run
     plan = node.plan(["sh", "-c", script], log=LogOptions(str(path), max_bytes=10 << 20, max_files=2))
     client.run(plan)
 
-    def all_are_told() -> bool:
+    def all_reported() -> bool:
         if not path.exists():
             return False
         written = sum(line.endswith("}") for line in path.read_text().splitlines())
         return written + client.state(plan["id"]).logs_dropped == 2000
 
-    wait_for(all_are_told, "each line is written or dropped")
+    wait_for(all_reported, "each line is written or dropped")
     filler.unlink()
     client.exec(plan["id"], ["touch", "/go"])
     node.wait_exit(client, plan["id"])

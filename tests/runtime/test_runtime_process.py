@@ -77,7 +77,7 @@ def test_terminated_by_handler_and_by_init(node: RuntimeNode, client: RuntimeCli
 def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient) -> None:
     """With `init`, the program is not PID 1, orphans are reaped and the program's exit code is preserved."""
     script = "echo pid $$; (sleep 0.05 &) ; sleep 0.3; ps | grep -c '[Zz]ombie\\|\\[sleep\\]'; exit 9"
-    state, output = node.run_to_end(client, node.plan(["sh", "-c", script], init=True))
+    state, output = node.run_to_completion(client, node.plan(["sh", "-c", script], init=True))
     assert state.exit_code == 9
     assert output.splitlines()[0] != "pid 1"
     assert output.splitlines()[1] == "0"
@@ -95,7 +95,7 @@ def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient
 )
 def test_users(node: RuntimeNode, client: RuntimeClient, user: str, identity: str) -> None:
     """A user is resolved in the container's own /etc/passwd and /etc/group, with supplementary groups and HOME."""
-    state, output = node.run_to_end(
+    state, output = node.run_to_completion(
         client, node.plan(["sh", "-c", "id; echo $HOME; grep CapEff /proc/self/status"], user=user)
     )
     assert state.exit_code == 0
@@ -114,7 +114,7 @@ def test_unknown_user(node: RuntimeNode, client: RuntimeClient) -> None:
 def test_standard_streams_of_a_user(node: RuntimeNode, client: RuntimeClient) -> None:
     """A program that is not root can open its own /dev/stdout and /dev/stderr."""
     plan = node.plan(["sh", "-c", "echo out > /dev/stdout; echo err > /dev/stderr"], user="web")
-    state, _ = node.run_to_end(client, plan)
+    state, _ = node.run_to_completion(client, plan)
     assert state.exit_code == 0
     assert node.output(plan["id"], "stdout") == "out\n"
     assert node.output(plan["id"], "stderr") == "err\n"
@@ -131,16 +131,16 @@ def test_environment_cwd_umask_and_limits(node: RuntimeNode, client: RuntimeClie
         process["rlimits"] = [{"type": "RLIMIT_NOFILE", "soft": 512, "hard": 1024}]
 
     script = "env | grep -v -E '^(PWD|SHLVL|PATH|OLDPWD)='; pwd; umask; ulimit -n; ulimit -Hn; ls /proc/self/fd"
-    _, output = node.run_to_end(client, node.plan(["sh", "-c", script], change=change))
+    _, output = node.run_to_completion(client, node.plan(["sh", "-c", script], change=change))
     assert sorted(output.split()[:2]) == ["A=b=c", "HOME=/root"]
     assert output.split()[2:6] == ["/not/there/yet", "0077", "512", "1024"]
-    # 0, 1, 2 and the folder that ls itself reads.
+    # 0, 1, 2 and the directory that ls itself reads.
     assert output.split()[6:] == ["0", "1", "2", "3"]
 
 
 def test_signals_are_default(node: RuntimeNode, client: RuntimeClient) -> None:
     """No signal is ignored or blocked when the program starts."""
-    _, output = node.run_to_end(client, node.plan(["grep", "-E", "SigBlk|SigIgn", "/proc/self/status"]))
+    _, output = node.run_to_completion(client, node.plan(["grep", "-E", "SigBlk|SigIgn", "/proc/self/status"]))
     assert [int(line.split()[1], 16) for line in output.splitlines()] == [0, 0]
 
 
@@ -211,6 +211,6 @@ def test_kill_all(node: RuntimeNode, client: RuntimeClient) -> None:
     plan = node.plan(["sh", "-c", "sleep 100 & sleep 100 & trap : TERM; echo ready; wait; wait; exit 3"])
     client.run(plan)
     wait_for(lambda: "ready" in node.output(plan["id"]), "start")
-    client.kill(plan["id"], signal.SIGTERM, everyone=True)
+    client.kill(plan["id"], signal.SIGTERM, all_processes=True)
     assert node.wait_exit(client, plan["id"]).exit_code == 3
     client.delete(plan["id"])

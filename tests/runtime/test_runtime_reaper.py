@@ -70,5 +70,5 @@ def test_a_missing_program_is_reported(client: RuntimeClient, container: str) ->
 def test_the_reaper_reveals_nothing_of_the_host(client: RuntimeClient, container: str) -> None:
     """A check such as `pgrep python` does not match the reaper, and root cannot reach the host's files through it."""
     script = "cat /proc/$PPID/comm; tr -d '\\0' < /proc/$PPID/cmdline; head -c 4 /proc/$PPID/exe 2>/dev/null"
-    answer = client.call("exec", id=container, args=["sh", "-c", script], user="0", reap=True)
-    assert answer["output"].split() == ["orch-reaper", "orch-reaper"]
+    response = client.call("exec", id=container, args=["sh", "-c", script], user="0", reap=True)
+    assert response["output"].split() == ["orch-reaper", "orch-reaper"]

@@ -18,10 +18,10 @@ STATES = Path(__file__).parent / "states"
 SCRIPT = "trap 'echo last; exit 23' USR1; echo first; while :; do sleep 0.02; done"
 
 
-def _in_the_form_of(recorded: Any, live: Any) -> Any:
+def _to_old_format(recorded: Any, live: Any) -> Any:
     """Converts current state to an old format's keys, using the recorded values for keys that no longer exist."""
     if isinstance(recorded, dict) and isinstance(live, dict):
-        return {key: _in_the_form_of(value, live.get(key, value)) for key, value in recorded.items()}
+        return {key: _to_old_format(value, live.get(key, value)) for key, value in recorded.items()}
     return live
 
 
@@ -35,7 +35,7 @@ def test_states_of_older_supervisors_are_adopted(own_node: RuntimeNode, version:
     wait_for(lambda: own_node.output(plan["id"]), "output")
     own_node.kill_keeper()
     state = own_node.root / "containers" / plan["id"] / "state.json"
-    old = _in_the_form_of(recorded, json.loads(state.read_text()))
+    old = _to_old_format(recorded, json.loads(state.read_text()))
     assert recorded.get("version", 0) == version
     state.write_text(json.dumps({**old, **({"version": version} if version else {})}, separators=(",", ":")))
     own_node.start()

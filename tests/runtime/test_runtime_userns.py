@@ -28,8 +28,8 @@ def plan(node: RuntimeNode, script: str, source: Path, *options: str, user: str 
 def test_root_owns_only_idmapped_mounts(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
     """A leaked directory owned by the host's root is inaccessible. An idmapped mount preserves IDs on disk."""
     script = "touch /mnt/file && chown 7:8 /mnt/file"
-    assert "Permission denied" in node.run_to_end(client, plan(node, script, tmp_path))[1]
-    assert node.run_to_end(client, plan(node, script, tmp_path, "ridmap"))[1] == ""
+    assert "Permission denied" in node.run_to_completion(client, plan(node, script, tmp_path))[1]
+    assert node.run_to_completion(client, plan(node, script, tmp_path, "ridmap"))[1] == ""
     status = (tmp_path / "file").stat()
     assert (status.st_uid, status.st_gid) == (7, 8)
 
@@ -37,13 +37,13 @@ def test_root_owns_only_idmapped_mounts(node: RuntimeNode, client: RuntimeClient
 def test_what_cannot_be_mapped_is_explained(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
     """The start fails for a file system without idmapped mounts, and for a user outside the range."""
     with pytest.raises(StartFailed, match=r"mounted at /mnt.*does not support idmapped mounts.*userns: false"):
-        node.run_to_end(client, plan(node, "true", Path("/proc/tty"), "ro", "ridmap"))
+        node.run_to_completion(client, plan(node, "true", Path("/proc/tty"), "ro", "ridmap"))
     with pytest.raises(StartFailed, match="id 70000 is outside the user namespace"):
-        node.run_to_end(client, plan(node, "true", tmp_path, user="70000"))
+        node.run_to_completion(client, plan(node, "true", tmp_path, user="70000"))
 
 
 def test_a_missing_apparmor_profile_fails_the_start(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container never runs without the profile that it names."""
     confined = node.plan(["true"], change=lambda config: config["process"].update(apparmorProfile="orch-missing"))
     with pytest.raises(StartFailed, match="cannot apply the AppArmor profile orch-missing"):
-        node.run_to_end(client, confined)
+        node.run_to_completion(client, confined)

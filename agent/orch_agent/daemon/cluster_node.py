@@ -32,7 +32,7 @@ from orch_rpc.errors import Unavailable
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tokens import parse_token
-from orch_runtime.daemon import ensure_keeper, keeper_runs
+from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
 
 log = logs.get("member")
@@ -294,16 +294,18 @@ class ClusterNode:
             ensure_keeper(
                 root=str(self._paths.runtime_root),
                 cgroup_parent=self._options.cgroup_parent,
-                wards={"network": network_command(root=self._paths.network_root, node=self._options.hostname)},
+                managed_processes={
+                    "network": network_command(root=self._paths.network_root, node=self._options.hostname)
+                },
                 launch_prefix=scope.launch_prefix() if scope else (),
-                wards_on_demand={PROXY_PROCESS: proxy_command(root=self._paths.network_root)},
+                on_demand_processes={PROXY_PROCESS: proxy_command(root=self._paths.network_root)},
             )
 
     async def _watch_keeper(self) -> None:
         """Restarts the keeper if it dies, which only a bug or an operator can cause."""
         while True:
             await asyncio.sleep(KEEPER_CHECK_S)
-            if keeper_runs(str(self._paths.runtime_root)):
+            if is_keeper_running(str(self._paths.runtime_root)):
                 continue
             log.error("keeper.died", why="unknown", then="restarting it; containers keep running")
             await self._start_keeper()

@@ -21,7 +21,7 @@ from pathlib import Path, PurePosixPath
 
 from orch_proto import defaults
 from orch_runtime.cgroups import read_cgroup_mounts
-from orch_runtime.errors import Unavailable
+from orch_runtime.errors import RuntimeUnavailable
 
 #: Names the scope. The shipped unit sets it; without it, orchd does not talk to systemd about cgroups.
 SCOPE_VARIABLE = "ORCHD_SCOPE"
@@ -82,7 +82,7 @@ class ContainerScope:
         This also moves a keeper that an earlier release left in orchd's own cgroup.
 
         Raises:
-            Unavailable: systemd did not create the scope.
+            RuntimeUnavailable: systemd did not create the scope.
             OSError: a cgroup cannot be written.
         """
         with contextlib.nullcontext() if self._is_active() else self._created():
@@ -106,7 +106,7 @@ class ContainerScope:
             assert placeholder.stdout is not None
             if not placeholder.stdout.readline():
                 reason = placeholder.communicate()[1].strip()
-                raise Unavailable(f"cannot create {self.unit}: {reason}; see: systemctl status {self.unit}")
+                raise RuntimeUnavailable(f"cannot create {self.unit}: {reason}; see: systemctl status {self.unit}")
             # The supervisor can enable controllers only while the scope's own cgroup has no process.
             for mount in _service_cgroups():
                 self._move(mount, placeholder.pid)

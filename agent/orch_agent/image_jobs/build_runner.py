@@ -27,7 +27,7 @@ from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_MOUNTS, compile_config, default_config
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
-from orch_runtime.errors import RuntimeFailure, Unavailable
+from orch_runtime.errors import RuntimeFailure, RuntimeUnavailable
 from orch_runtime.plan import OverlayRootfs, Plan
 from orch_runtime.protocol import STATUS_EXITED, ContainerState
 
@@ -121,7 +121,7 @@ class RuntimeStepRunner:
                 with RuntimeClient(self._socket_path) as client:
                     state = client.state(container_id)
                 unavailable_since = None
-            except Unavailable:
+            except RuntimeUnavailable:
                 # The supervisor is being restarted; the container and its exit code survive that.
                 unavailable_since = unavailable_since or time.monotonic()
                 if time.monotonic() - unavailable_since > _RECONNECT_S:
@@ -182,7 +182,7 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
         for name, (soft, hard) in sorted(settings.ulimits.items())
     ]
     config["mounts"] += [_mount_entry(mount) for mount in command.mounts]
-    config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.here())
+    config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
     if command.is_insecure:
         unconfine(config)
     rootfs = OverlayRootfs(command.lower_dirs, command.upper_dir, command.work_dir)

@@ -24,7 +24,7 @@ from typing import Final
 
 from orch_kernel import KernelError
 from orch_kernel.fdstore import FdStore
-from orch_kernel.inotify import watch_folder
+from orch_kernel.inotify import watch_directory
 from orch_kernel.loop import Loop
 from orch_network.errors import InvalidRequest, NetworkError
 from orch_network.limits import PROXY_DRAIN_S
@@ -230,7 +230,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # If this fails, the proxy merely counts as outdated.
     with contextlib.suppress(OSError), open(f"{directory}/{PROXY_VERSION_FILE}", "w", encoding="ascii") as file:
         json.dump(installed_version(), file)
-    changes = watch_folder(directory)
+    changes = watch_directory(directory)
 
     def reload(_events: int) -> None:
         os.read(changes, 4096)

@@ -19,12 +19,12 @@ def read_cgroup_mounts() -> tuple[dict[str, str], str]:
         for line in file:
             left, _, right = line.partition(" - ")
             kind, _, options = right.split(" ", 2)
-            place = left.split(" ")[4]
+            path = left.split(" ")[4]
             if kind == "cgroup2":
-                unified = unified or place
+                unified = unified or path
             elif kind == "cgroup":
                 for option in options.strip().split(","):
-                    controllers.setdefault(option, place)
+                    controllers.setdefault(option, path)
     return controllers, unified
 
 
@@ -47,8 +47,8 @@ def open_backend(parent: str) -> CgroupBackend:
         return NoCgroups()
 
 
-def open_hierarchy(parent: str, more: tuple[str, ...] = ()) -> CgroupBackend:
-    """Returns the back end for the host's cgroup version. `more` lists additional v1 controllers.
+def open_hierarchy(parent: str, extra: tuple[str, ...] = ()) -> CgroupBackend:
+    """Returns the back end for the host's cgroup version. `extra` lists additional v1 controllers.
 
     Raises:
         SupervisorRefused: No usable hierarchy is mounted.
@@ -59,7 +59,7 @@ def open_hierarchy(parent: str, more: tuple[str, ...] = ()) -> CgroupBackend:
     if "memory" in controllers or "pids" in controllers:
         from orch_runtime.cgroups.v1 import CgroupV1  # noqa: PLC0415
 
-        return CgroupV1(controllers, parent, more)
+        return CgroupV1(controllers, parent, extra)
     if unified and os.path.exists(f"{unified}/cgroup.controllers"):
         from orch_runtime.cgroups.v2 import CgroupV2  # noqa: PLC0415
 

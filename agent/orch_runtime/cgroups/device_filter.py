@@ -22,14 +22,14 @@ _LOAD_WORD, _AND, _SHIFT_RIGHT, _MOVE, _COPY, _NOT_EQUAL, _NOT_EQUAL_REGISTER, _
 )  # fmt: skip
 _EQUAL = 0x16
 # Registers: 0 result, 1 context, 2 device type, 3 requested access, 4 major, 5 minor, 6 scratch.
-_ANSWER, _CONTEXT, _KIND, _WANTED, _MAJOR, _MINOR, _SPARE = range(7)
+_RESULT, _CONTEXT, _KIND, _REQUESTED, _MAJOR, _MINOR, _SCRATCH = range(7)
 
 
 def _instruction(code: int, target: int, source: int = 0, offset: int = 0, value: int = 0) -> bytes:
     return struct.pack("=BBhi", code, source << 4 | target, offset, value)
 
 
-def settle_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int], int]]:
+def reduce_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int], int]]:
     """Reduces rules such as "allow c 1:3 rwm" to a default and its exceptions.
 
     Returns:
@@ -59,9 +59,9 @@ def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> byte
     kind, major, minor = key
     steps: list[tuple[int, int, int, int]] = [(_NOT_EQUAL, _KIND, 0, _KINDS[kind])]
     if access != _ALL:
-        steps += [(_COPY, _SPARE, _WANTED, 0), (_AND, _SPARE, 0, access)]
+        steps += [(_COPY, _SCRATCH, _REQUESTED, 0), (_AND, _SCRATCH, 0, access)]
         # An allow rule must cover all requested access bits. A deny rule applies if it covers any.
-        steps.append((_EQUAL, _SPARE, 0, 0) if allowed else (_NOT_EQUAL_REGISTER, _SPARE, _WANTED, 0))
+        steps.append((_EQUAL, _SCRATCH, 0, 0) if allowed else (_NOT_EQUAL_REGISTER, _SCRATCH, _REQUESTED, 0))
     steps += [
         (_NOT_EQUAL, register, 0, number) for register, number in ((_MAJOR, major), (_MINOR, minor)) if number != _ANY
     ]
@@ -71,20 +71,20 @@ def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> byte
         _instruction(code, target, source, length - position - 1 if code in jumps else 0, value)
         for position, (code, target, source, value) in enumerate(steps)
     )
-    return program + _instruction(_MOVE, _ANSWER, value=int(not allowed)) + _instruction(_EXIT, 0)
+    return program + _instruction(_MOVE, _RESULT, value=int(not allowed)) + _instruction(_EXIT, 0)
 
 
 def assemble(rules: Sequence[str]) -> bytes:
     """Returns a program that yields 1 if the rules allow an access and 0 otherwise."""
-    allowed, exceptions = settle_rules(rules)
+    allowed, exceptions = reduce_rules(rules)
     program = [
         _instruction(_LOAD_WORD, _KIND, _CONTEXT, 0),
         _instruction(_AND, _KIND, value=0xFFFF),
-        _instruction(_LOAD_WORD, _WANTED, _CONTEXT, 0),
-        _instruction(_SHIFT_RIGHT, _WANTED, value=16),
+        _instruction(_LOAD_WORD, _REQUESTED, _CONTEXT, 0),
+        _instruction(_SHIFT_RIGHT, _REQUESTED, value=16),
         _instruction(_LOAD_WORD, _MAJOR, _CONTEXT, 4),
         _instruction(_LOAD_WORD, _MINOR, _CONTEXT, 8),
     ]
     program += [_exception(key, access, allowed=allowed) for key, access in exceptions.items()]
-    program += [_instruction(_MOVE, _ANSWER, value=int(allowed)), _instruction(_EXIT, 0)]
+    program += [_instruction(_MOVE, _RESULT, value=int(allowed)), _instruction(_EXIT, 0)]
     return b"".join(program)

@@ -29,26 +29,26 @@ def write_file(path: str, value: str) -> None:
         raise KernelError(f"write {value!r} to", error.errno or 0, path) from error
 
 
-def read_file(path: str, otherwise: str = "") -> str:
-    """Reads a control file. Returns `otherwise` if it cannot be read."""
+def read_file(path: str, default: str = "") -> str:
+    """Reads a control file. Returns `default` if it cannot be read."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
-        return otherwise
+        return default
     try:
         return os.read(fd, 65536).decode()
     except OSError:
-        return otherwise
+        return default
     finally:
         os.close(fd)
 
 
-def read_number(path: str, otherwise: int = 0) -> int:
+def read_number(path: str, default: int = 0) -> int:
     """Reads a file that contains one number. Returns -1 for `max`."""
     text = read_file(path).strip()
     if text == "max":
         return -1
-    return int(text) if text.lstrip("-").isdigit() else otherwise
+    return int(text) if text.lstrip("-").isdigit() else default
 
 
 def read_table(path: str) -> dict[str, int]:
@@ -75,7 +75,7 @@ def remove_tree(path: str) -> bool:
         if error.errno != errno.EBUSY:
             raise KernelError("rmdir", error.errno or 0, path) from error
         done = True
-        for name in list_groups(path):
+        for name in list_cgroups(path):
             done = remove_tree(f"{path}/{name}") and done
         if not done:
             return False
@@ -86,7 +86,7 @@ def remove_tree(path: str) -> bool:
     return True
 
 
-def list_groups(path: str) -> list[str]:
+def list_cgroups(path: str) -> list[str]:
     """Returns the names of the child cgroups of `path`."""
     try:
         with os.scandir(path) as entries:
@@ -95,11 +95,11 @@ def list_groups(path: str) -> list[str]:
         return []
 
 
-def processes_below(folder: str) -> list[int]:
+def processes_below(directory: str) -> list[int]:
     """Returns the PIDs in a cgroup and its descendants."""
-    found = [int(line) for line in read_file(f"{folder}/cgroup.procs").split()]
-    for name in list_groups(folder):
-        found += processes_below(f"{folder}/{name}")
+    found = [int(line) for line in read_file(f"{directory}/cgroup.procs").split()]
+    for name in list_cgroups(directory):
+        found += processes_below(f"{directory}/{name}")
     return found
 
 
@@ -118,7 +118,7 @@ class CgroupBackend(ABC):
     def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only NoCgroups overrides this
         """Records the container's init process."""
 
-    def folder(self, controller: str, name: str) -> str:  # noqa: ARG002
+    def directory(self, controller: str, name: str) -> str:  # noqa: ARG002
         """Returns the cgroup's directory for a controller, or an empty string if there is none."""
         return ""
 
@@ -171,7 +171,7 @@ class CgroupBackend(ABC):
     def stats(self, name: str) -> dict[str, int]:
         """Returns resource usage, with the names and units of `protocol.ContainerStats`."""
 
-    def memory_held(self, name: str) -> int:  # noqa: ARG002
+    def memory_in_use(self, name: str) -> int:  # noqa: ARG002
         """Returns memory usage in bytes, excluding the page cache, or 0 if it is unknown."""
         return 0
 
@@ -193,7 +193,7 @@ def swap_warnings(limits: LimitsPlan) -> list[str]:
 
     There is no warning for the implicit limit of twice the memory limit, because the user did not set it.
     """
-    wanted = limits["memory_swap_bytes"]
-    if wanted < 0 or wanted == 2 * limits["memory_bytes"]:
+    requested = limits["memory_swap_bytes"]
+    if requested < 0 or requested == 2 * limits["memory_bytes"]:
         return []
     return ["swap limit not set: this kernel has no swap accounting"]

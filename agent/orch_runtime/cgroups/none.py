@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import LimitsPlan
 
-_WHY = "no cgroup is delegated to the user that runs orchd"
+_REASON = "no cgroup is delegated to the user that runs orchd"
 _LIMITS = (
     ("memory", ("memory_bytes", "memory_swap_bytes", "memory_reservation_bytes")),
     ("cpu", ("cpu_shares", "cpu_quota_us")),
@@ -62,9 +62,11 @@ class NoCgroups(CgroupBackend):
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:  # noqa: ARG002
         """Returns a warning for each kind of requested limit, except the default PID limit."""
-        warnings = [f"{kind} limit not set: {_WHY}" for kind, keys in _LIMITS if any(limits.get(key) for key in keys)]
+        warnings = [
+            f"{kind} limit not set: {_REASON}" for kind, keys in _LIMITS if any(limits.get(key) for key in keys)
+        ]
         if limits.get("pids_max", DEFAULT_PIDS_LIMIT) not in (DEFAULT_PIDS_LIMIT, 0, -1):
-            warnings.append(f"process limit not set: {_WHY}")
+            warnings.append(f"process limit not set: {_REASON}")
         return warnings
 
     def processes(self, name: str) -> list[int]:
@@ -87,7 +89,7 @@ class NoCgroups(CgroupBackend):
     def freeze(self, name: str, *, frozen: bool) -> None:
         """Refuses to freeze. SIGSTOP is not a substitute, because processes and their parents can observe it."""
         if frozen:
-            raise KernelError("freeze", errno.ENOTSUP, f"{name}: {_WHY}")
+            raise KernelError("freeze", errno.ENOTSUP, f"{name}: {_REASON}")
 
     def oom_kills(self, name: str) -> int:  # noqa: ARG002
         """Returns 0, because OOM kills are not counted."""

@@ -8,7 +8,7 @@ import os
 from orch_kernel import KernelError
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
-    list_groups,
+    list_cgroups,
     processes_below,
     read_file,
     read_number,
@@ -29,7 +29,7 @@ _THROTTLES = {
     "riops": "blkio.throttle.read_iops_device",
     "wiops": "blkio.throttle.write_iops_device",
 }
-_MOVES = 8
+_MOVE_ATTEMPTS = 8
 # v1 shows "no limit" as the largest page-aligned number.
 _UNLIMITED = 1 << 60
 
@@ -39,23 +39,23 @@ class CgroupV1(CgroupBackend):
 
     version = 1
 
-    def __init__(self, mounts: dict[str, str], parent: str, more: tuple[str, ...] = ()) -> None:
+    def __init__(self, mounts: dict[str, str], parent: str, extra: tuple[str, ...] = ()) -> None:
         self._parent = parent
-        self._roots = {name: mounts[name] + parent for name in (*_CONTROLLERS, *more) if name in mounts}
+        self._roots = {name: mounts[name] + parent for name in (*_CONTROLLERS, *extra) if name in mounts}
         self.enforces_device_rules = "devices" in self._roots
-        self._folders = list(dict.fromkeys(self._roots.values()))
+        self._directories = list(dict.fromkeys(self._roots.values()))
         self._mounts = {
             os.path.basename(mounts[name]): ",".join(other for other in self._roots if mounts[other] == mounts[name])
             for name in self._roots
         }
-        # Unless `more` includes it, the cpuset hierarchy is used only for pinned containers, because a cpuset must be
+        # Unless `extra` includes it, the cpuset hierarchy is used only for pinned containers, because a cpuset must be
         # populated before a process can join it.
         self._cpuset = mounts["cpuset"] + parent if "cpuset" in mounts else ""
         self._cpuset_mount = mounts.get("cpuset", "")
-        for folder in self._folders:
-            os.makedirs(folder, 0o755, exist_ok=True)
+        for directory in self._directories:
+            os.makedirs(directory, 0o755, exist_ok=True)
 
-    def folder(self, controller: str, name: str) -> str:
+    def directory(self, controller: str, name: str) -> str:
         """Returns the cgroup's directory for a controller, or an empty string if that is not mounted."""
         return self._path(controller, name)
 
@@ -64,15 +64,15 @@ class CgroupV1(CgroupBackend):
 
     def create(self, name: str) -> None:
         """Creates the cgroup in every hierarchy."""
-        for folder in self._folders:
+        for directory in self._directories:
             try:
-                os.mkdir(f"{folder}/{name}")
+                os.mkdir(f"{directory}/{name}")
             except FileExistsError:
                 continue
             except FileNotFoundError:
-                os.makedirs(f"{folder}/{name}", exist_ok=True)
+                os.makedirs(f"{directory}/{name}", exist_ok=True)
             except OSError as error:
-                raise KernelError("mkdir", error.errno or 0, f"{folder}/{name}") from error
+                raise KernelError("mkdir", error.errno or 0, f"{directory}/{name}") from error
 
     def open_for_clone(self, name: str) -> int:  # noqa: ARG002
         """Returns -1, because v1 does not support CLONE_INTO_CGROUP."""
@@ -80,7 +80,7 @@ class CgroupV1(CgroupBackend):
 
     def join_paths(self, name: str) -> list[str]:
         """Returns the cgroup's directory in each hierarchy."""
-        return [f"{folder}/{name}" for folder in self._folders]
+        return [f"{directory}/{name}" for directory in self._directories]
 
     def exec_paths(self, name: str) -> list[str]:
         """Returns `join_paths`, plus the container's cpuset if it has one."""
@@ -93,33 +93,33 @@ class CgroupV1(CgroupBackend):
         return list(self._mounts.items())
 
     def _set_memory(self, name: str, limits: LimitsPlan, warnings: list[str]) -> None:
-        folder = self._path("memory", name)
-        if not folder:
+        directory = self._path("memory", name)
+        if not directory:
             if "memory_bytes" in limits:
                 warnings.append("memory limit not set: the memory controller is not mounted")
             return
         if "memory_bytes" in limits:
             steps = [("memory.limit_in_bytes", limits["memory_bytes"])]
             if "memory_swap_bytes" in limits:
-                if os.path.exists(f"{folder}/memory.memsw.limit_in_bytes"):
+                if os.path.exists(f"{directory}/memory.memsw.limit_in_bytes"):
                     steps.append(("memory.memsw.limit_in_bytes", limits["memory_swap_bytes"]))
                 else:
                     warnings += swap_warnings(limits)
             # The memory limit must never exceed the memory-plus-swap limit, so raise the latter first.
             if len(steps) == 2 and (
-                steps[1][1] < 0 or 0 < read_number(f"{folder}/memory.memsw.limit_in_bytes") < steps[0][1]
+                steps[1][1] < 0 or 0 < read_number(f"{directory}/memory.memsw.limit_in_bytes") < steps[0][1]
             ):
                 steps.reverse()
-            before = read_number(f"{folder}/{steps[0][0]}")
-            write_file(f"{folder}/{steps[0][0]}", str(steps[0][1]))
+            before = read_number(f"{directory}/{steps[0][0]}")
+            write_file(f"{directory}/{steps[0][0]}", str(steps[0][1]))
             for file, value in steps[1:]:
                 try:
-                    write_file(f"{folder}/{file}", str(value))
+                    write_file(f"{directory}/{file}", str(value))
                 except KernelError:
-                    write_file(f"{folder}/{steps[0][0]}", str(before))
+                    write_file(f"{directory}/{steps[0][0]}", str(before))
                     raise
         if "memory_reservation_bytes" in limits:
-            write_file(f"{folder}/memory.soft_limit_in_bytes", str(limits["memory_reservation_bytes"]))
+            write_file(f"{directory}/memory.soft_limit_in_bytes", str(limits["memory_reservation_bytes"]))
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
         """Applies the given limits and leaves the others unchanged."""
@@ -146,36 +146,36 @@ class CgroupV1(CgroupBackend):
         elif limits.get("devices"):
             warnings.append("device rules not set: the devices controller is not mounted")
         if "cpus" in limits or "memory_nodes" in limits:
-            self._set_processors(name, limits)
+            self._set_cpuset(name, limits)
         blkio = self._path("blkio", name)
         if limits.get("block_weight") or limits.get("block_devices") or (blkio and "block_devices" in limits):
             _set_block_io(blkio, limits, warnings)
         return warnings
 
-    def _set_processors(self, name: str, limits: LimitsPlan) -> None:
-        wanted = {"cpuset.cpus": limits.get("cpus"), "cpuset.mems": limits.get("memory_nodes")}
-        folder = f"{self._cpuset}/{name}"
-        if not any(wanted.values()) and not (self._cpuset and os.path.exists(folder)):
+    def _set_cpuset(self, name: str, limits: LimitsPlan) -> None:
+        requested = {"cpuset.cpus": limits.get("cpus"), "cpuset.mems": limits.get("memory_nodes")}
+        directory = f"{self._cpuset}/{name}"
+        if not any(requested.values()) and not (self._cpuset and os.path.exists(directory)):
             return
         if not self._cpuset:
             raise KernelError("set cpuset", errno.ENOTSUP, "the cpuset controller is not mounted")
-        os.makedirs(folder, exist_ok=True)
-        fill_cpuset(folder, self._cpuset_mount)
-        for file, value in wanted.items():
+        os.makedirs(directory, exist_ok=True)
+        fill_cpuset(directory, self._cpuset_mount)
+        for file, value in requested.items():
             if value is not None:
-                write_file(f"{folder}/{file}", value or read_file(f"{self._cpuset}/{file}").strip())
+                write_file(f"{directory}/{file}", value or read_file(f"{self._cpuset}/{file}").strip())
         # Repeat the move, because a process may fork before it is moved. Exiting processes may be left behind.
-        for _ in range(0 if "cpuset" in self._roots else _MOVES):
-            for pid in set(self.processes(name)) - set(processes_below(folder)):
+        for _ in range(0 if "cpuset" in self._roots else _MOVE_ATTEMPTS):
+            for pid in set(self.processes(name)) - set(processes_below(directory)):
                 try:
-                    write_file(f"{folder}/cgroup.procs", str(pid))
+                    write_file(f"{directory}/cgroup.procs", str(pid))
                 except KernelError as error:
                     if error.number != errno.ESRCH:
                         raise
 
     def processes(self, name: str) -> list[int]:
         """Returns the PIDs from the first hierarchy, since all hierarchies have the same members."""
-        return processes_below(f"{self._folders[0]}/{name}")
+        return processes_below(f"{self._directories[0]}/{name}")
 
     def kill(self, name: str) -> None:
         """Freezes the cgroup to prevent forks, sends SIGKILL to every process, and thaws it to deliver the signals."""
@@ -203,20 +203,20 @@ class CgroupV1(CgroupBackend):
 
     def oom_kills(self, name: str) -> int:
         """Returns the OOM kill counter. An exit code alone does not identify an OOM kill."""
-        folder = self._path("memory", name)
-        return read_table(f"{folder}/memory.oom_control").get("oom_kill", 0) if folder else 0
+        directory = self._path("memory", name)
+        return read_table(f"{directory}/memory.oom_control").get("oom_kill", 0) if directory else 0
 
     def watch_oom(self, name: str) -> int:
         """Registers an eventfd on memory.oom_control."""
-        folder = self._path("memory", name)
-        if not folder:
+        directory = self._path("memory", name)
+        if not directory:
             return -1
         event = -1
         try:
             event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-            control = os.open(f"{folder}/memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
+            control = os.open(f"{directory}/memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
             try:
-                write_file(f"{folder}/cgroup.event_control", f"{event} {control}")
+                write_file(f"{directory}/cgroup.event_control", f"{event} {control}")
             finally:
                 os.close(control)
         except (OSError, KernelError):
@@ -249,12 +249,12 @@ class CgroupV1(CgroupBackend):
             )
         return result
 
-    def _memory_stats(self, folder: str) -> dict[str, int]:
-        if not folder:
+    def _memory_stats(self, directory: str) -> dict[str, int]:
+        if not directory:
             return {}
-        usage = read_number(f"{folder}/memory.usage_in_bytes")
-        table = read_table(f"{folder}/memory.stat")
-        limit = read_number(f"{folder}/memory.limit_in_bytes")
+        usage = read_number(f"{directory}/memory.usage_in_bytes")
+        table = read_table(f"{directory}/memory.stat")
+        limit = read_number(f"{directory}/memory.limit_in_bytes")
         return {
             "memory_usage_bytes": usage,
             # cAdvisor's definition: memory that cannot be reclaimed cheaply.
@@ -262,61 +262,61 @@ class CgroupV1(CgroupBackend):
             "memory_rss_bytes": table.get("total_rss", 0),
             "memory_cache_bytes": table.get("total_cache", 0),
             "memory_limit_bytes": 0 if limit >= _UNLIMITED else limit,
-            "memory_failures": read_number(f"{folder}/memory.failcnt"),
-            "oom_kills": read_table(f"{folder}/memory.oom_control").get("oom_kill", 0),
+            "memory_failures": read_number(f"{directory}/memory.failcnt"),
+            "oom_kills": read_table(f"{directory}/memory.oom_control").get("oom_kill", 0),
         }
 
-    def memory_held(self, name: str) -> int:
+    def memory_in_use(self, name: str) -> int:
         """Reads memory.usage_in_bytes and memory.stat."""
-        folder = self._path("memory", name)
-        table = read_table(f"{folder}/memory.stat") if folder else {}
+        directory = self._path("memory", name)
+        table = read_table(f"{directory}/memory.stat") if directory else {}
         files = table.get("total_active_file", 0) + table.get("total_inactive_file", 0)
-        return max(read_number(f"{folder}/memory.usage_in_bytes") - files, 0) if folder else 0
+        return max(read_number(f"{directory}/memory.usage_in_bytes") - files, 0) if directory else 0
 
     def remove(self, name: str) -> bool:
         """Removes the cgroup from every hierarchy."""
         done = True
-        for folder in dict.fromkeys([*self._folders, *filter(None, [self._cpuset])]):
-            done = remove_tree(f"{folder}/{name}") and done
+        for directory in dict.fromkeys([*self._directories, *filter(None, [self._cpuset])]):
+            done = remove_tree(f"{directory}/{name}") and done
         return done
 
     def names(self) -> list[str]:
         """Returns names found in any hierarchy."""
-        return list(dict.fromkeys(name for folder in self._folders for name in list_groups(folder)))
+        return list(dict.fromkeys(name for directory in self._directories for name in list_cgroups(directory)))
 
     def remove_parent(self) -> bool:
         """Removes the parent cgroup and any empty ancestors."""
         done = True
-        for folder in dict.fromkeys([*self._folders, *filter(None, [self._cpuset])]):
-            root = folder.removesuffix(self._parent)
-            while folder != root:
+        for directory in dict.fromkeys([*self._directories, *filter(None, [self._cpuset])]):
+            root = directory.removesuffix(self._parent)
+            while directory != root:
                 try:
-                    os.rmdir(folder)
+                    os.rmdir(directory)
                 except FileNotFoundError:
                     pass
                 except OSError:
-                    done = done and folder != root + self._parent
+                    done = done and directory != root + self._parent
                     break
-                folder = os.path.dirname(folder)  # noqa: PLW2901
+                directory = os.path.dirname(directory)  # noqa: PLW2901
         return done
 
 
-def fill_cpuset(folder: str, mount: str) -> None:
+def fill_cpuset(directory: str, mount: str) -> None:
     """Populates an empty cpuset, and any empty ancestors, with the CPUs and memory nodes of its parent."""
     missing = []
-    while folder != mount and not (
-        read_file(f"{folder}/cpuset.cpus").strip() and read_file(f"{folder}/cpuset.mems").strip()
+    while directory != mount and not (
+        read_file(f"{directory}/cpuset.cpus").strip() and read_file(f"{directory}/cpuset.mems").strip()
     ):
-        missing.append(folder)
-        folder = os.path.dirname(folder)
-    for place in reversed(missing):
+        missing.append(directory)
+        directory = os.path.dirname(directory)
+    for path in reversed(missing):
         for file in ("cpuset.cpus", "cpuset.mems"):
-            write_file(f"{place}/{file}", read_file(f"{os.path.dirname(place)}/{file}").strip())
+            write_file(f"{path}/{file}", read_file(f"{os.path.dirname(path)}/{file}").strip())
 
 
-def _set_block_io(folder: str, limits: LimitsPlan, warnings: list[str]) -> None:
+def _set_block_io(directory: str, limits: LimitsPlan, warnings: list[str]) -> None:
     """Sets block I/O weights and throttles, and removes the throttles of devices that are no longer listed."""
-    if not folder:
+    if not directory:
         warnings.append("block I/O limits not set: the blkio controller is not mounted")
         return
     devices = limits.get("block_devices", [])
@@ -325,17 +325,17 @@ def _set_block_io(folder: str, limits: LimitsPlan, warnings: list[str]) -> None:
         weights.insert(0, str(limits["block_weight"]))
     for weight in weights:
         kind = "weight_device" if " " in weight else "weight"
-        files = [f"{folder}/{prefix}.{kind}" for prefix in ("blkio.bfq", "blkio")]
+        files = [f"{directory}/{prefix}.{kind}" for prefix in ("blkio.bfq", "blkio")]
         present = [file for file in files if os.path.exists(file)]
         if not present:
             warnings.append(f"block I/O weight {weight} not set: this kernel lacks the BFQ scheduler")
             continue
         write_file(present[0], weight)
     for word, file in _THROTTLES.items():
-        wanted = {str(device): value for device, kind, value in devices if kind == word}
-        had = [line.split()[0] for line in read_file(f"{folder}/{file}").splitlines()]
-        for device in dict.fromkeys([*had, *wanted]):
-            write_file(f"{folder}/{file}", f"{device} {wanted.get(device, 0)}")
+        requested = {str(device): value for device, kind, value in devices if kind == word}
+        current = [line.split()[0] for line in read_file(f"{directory}/{file}").splitlines()]
+        for device in dict.fromkeys([*current, *requested]):
+            write_file(f"{directory}/{file}", f"{device} {requested.get(device, 0)}")
 
 
 def _block_bytes(text: str) -> tuple[int, int]:

@@ -8,7 +8,7 @@ from orch_kernel import KernelError
 from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
-    list_groups,
+    list_cgroups,
     processes_below,
     read_file,
     read_number,
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _CONTROLLERS = ("memory", "cpu", "pids", "io", "cpuset")
 
 
-def weight_of_shares(shares: int) -> int:
+def shares_to_weight(shares: int) -> int:
     """Converts cpu.shares (2 to 262144; 0: the default) to cpu.weight (1 to 10000) by the OCI formula."""
     return 100 if shares == 0 else 1 + ((shares - 2) * 9999) // 262142
 
@@ -51,8 +51,8 @@ class CgroupV2(CgroupBackend):
         self._parent = parent
         # The last OOM kill count seen on each `watch_oom` descriptor.
         self._kills: dict[int, int] = {}
-        self._folder = mount + parent
-        os.makedirs(self._folder, 0o755, exist_ok=True)
+        self._directory = mount + parent
+        os.makedirs(self._directory, 0o755, exist_ok=True)
         self.controllers = self._delegate()
 
     def _delegate(self) -> set[str]:
@@ -66,24 +66,24 @@ class CgroupV2(CgroupBackend):
                         write_file(f"{path}/cgroup.subtree_control", f"+{controller}")
                     except KernelError:
                         continue
-        return set(read_file(f"{self._folder}/cgroup.subtree_control").split())
+        return set(read_file(f"{self._directory}/cgroup.subtree_control").split())
 
     def create(self, name: str) -> None:
         """Creates the cgroup if it does not exist."""
         try:
-            os.mkdir(f"{self._folder}/{name}")
+            os.mkdir(f"{self._directory}/{name}")
         except FileExistsError:
             return
         except OSError as error:
-            raise KernelError("mkdir", error.errno or 0, f"{self._folder}/{name}") from error
+            raise KernelError("mkdir", error.errno or 0, f"{self._directory}/{name}") from error
 
-    def folder(self, controller: str, name: str) -> str:  # noqa: ARG002
+    def directory(self, controller: str, name: str) -> str:  # noqa: ARG002
         """Returns the cgroup's directory, which is the same for every controller."""
-        return f"{self._folder}/{name}"
+        return f"{self._directory}/{name}"
 
     def open_for_clone(self, name: str) -> int:
         """Opens the cgroup's directory."""
-        return os.open(f"{self._folder}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        return os.open(f"{self._directory}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def join_paths(self, name: str) -> list[str]:  # noqa: ARG002
         """Returns no paths, because processes are cloned directly into the cgroup."""
@@ -91,7 +91,7 @@ class CgroupV2(CgroupBackend):
 
     def exec_paths(self, name: str) -> list[str]:
         """Returns the cgroup's directory."""
-        return [f"{self._folder}/{name}"]
+        return [f"{self._directory}/{name}"]
 
     def container_mounts(self) -> list[tuple[str, str]]:
         """Returns the one cgroup2 mount."""
@@ -99,7 +99,7 @@ class CgroupV2(CgroupBackend):
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
         """Applies the given limits and returns warnings for controllers that are not delegated."""
-        folder = f"{self._folder}/{name}"
+        directory = f"{self._directory}/{name}"
         writes: list[tuple[str, str, str]] = []
         if "memory_bytes" in limits:
             writes.append(("memory", "memory.max", _or_max(limits["memory_bytes"])))
@@ -109,7 +109,7 @@ class CgroupV2(CgroupBackend):
         if "memory_reservation_bytes" in limits:
             writes.append(("memory", "memory.low", str(max(limits["memory_reservation_bytes"], 0))))
         if "cpu_shares" in limits:
-            writes.append(("cpu", "cpu.weight", str(weight_of_shares(limits["cpu_shares"]))))
+            writes.append(("cpu", "cpu.weight", str(shares_to_weight(limits["cpu_shares"]))))
         if "cpu_quota_us" in limits or "cpu_period_us" in limits:
             quota = _or_max(limits.get("cpu_quota_us", -1))
             writes.append(("cpu", "cpu.max", f"{quota} {limits.get('cpu_period_us', 100_000)}"))
@@ -117,41 +117,41 @@ class CgroupV2(CgroupBackend):
             writes.append(("pids", "pids.max", _or_max(limits["pids_max"] or -1)))
         # A populated cgroup rejects an empty set, so use the parent's set to mean "unrestricted".
         writes += [
-            ("cpuset", file, wanted or read_file(f"{os.path.dirname(folder)}/{file}.effective").strip())
-            for file, wanted in (("cpuset.cpus", limits.get("cpus")), ("cpuset.mems", limits.get("memory_nodes")))
-            if wanted or (wanted is not None and os.path.exists(f"{folder}/{file}"))
+            ("cpuset", file, requested or read_file(f"{os.path.dirname(directory)}/{file}.effective").strip())
+            for file, requested in (("cpuset.cpus", limits.get("cpus")), ("cpuset.mems", limits.get("memory_nodes")))
+            if requested or (requested is not None and os.path.exists(f"{directory}/{file}"))
         ]
-        if limits.get("block_weight") or ("block_weight" in limits and os.path.exists(f"{folder}/io.weight")):
+        if limits.get("block_weight") or ("block_weight" in limits and os.path.exists(f"{directory}/io.weight")):
             writes.append(("io", "io.weight", f"default {io_weight(limits['block_weight'])}"))
         if "block_devices" in limits:
-            writes += self._block_writes(folder, limits["block_devices"])
+            writes += self._block_writes(directory, limits["block_devices"])
         warnings: list[str] = []
         for controller, file, value in writes:
-            if controller in self.controllers and os.path.exists(f"{folder}/{file}"):
-                write_file(f"{folder}/{file}", value)
+            if controller in self.controllers and os.path.exists(f"{directory}/{file}"):
+                write_file(f"{directory}/{file}", value)
             elif file == "memory.swap.max":
                 warnings += swap_warnings(limits)
             else:
                 warnings.append(f"{file} not set: the {controller} controller is not delegated to {self._parent}")
-        warnings += self._set_devices(folder, limits.get("devices", []))
+        warnings += self._set_devices(directory, limits.get("devices", []))
         return warnings
 
-    def _block_writes(self, folder: str, wanted: list[list[str | int]]) -> list[tuple[str, str, str]]:
+    def _block_writes(self, directory: str, requested: list[list[str | int]]) -> list[tuple[str, str, str]]:
         """Returns the writes that clear the current per-device limits and then set the requested ones."""
         writes = [
             ("io", "io.max", f"{line.split()[0]} rbps=max wbps=max riops=max wiops=max")
-            for line in read_file(f"{folder}/io.max").splitlines()
+            for line in read_file(f"{directory}/io.max").splitlines()
         ]
-        weights = [line.split()[0] for line in read_file(f"{folder}/io.weight").splitlines()]
+        weights = [line.split()[0] for line in read_file(f"{directory}/io.weight").splitlines()]
         writes += [("io", "io.weight", f"{device} default") for device in weights if device != "default"]
-        for device, word, value in wanted:
+        for device, word, value in requested:
             if word == "weight":
                 writes.append(("io", "io.weight", f"{device} {io_weight(int(value))}"))
             else:
                 writes.append(("io", "io.max", f"{device} {word}={value or 'max'}"))
         return writes
 
-    def _set_devices(self, folder: str, rules: list[str]) -> list[str]:
+    def _set_devices(self, directory: str, rules: list[str]) -> list[str]:
         if not rules:
             return []
         # Imported lazily because every import slows down the OCI command.
@@ -159,7 +159,7 @@ class CgroupV2(CgroupBackend):
         from orch_runtime.cgroups.device_filter import assemble  # noqa: PLC0415
 
         try:
-            replace_device_program(folder, assemble(rules))
+            replace_device_program(directory, assemble(rules))
         except KernelError as error:
             if not in_user_namespace():
                 raise
@@ -169,24 +169,24 @@ class CgroupV2(CgroupBackend):
 
     def processes(self, name: str) -> list[int]:
         """Returns the PIDs in the cgroup and its descendants."""
-        return processes_below(f"{self._folder}/{name}")
+        return processes_below(f"{self._directory}/{name}")
 
     def kill(self, name: str) -> None:
         """Writes cgroup.kill, which also handles frozen processes and concurrent forks."""
-        write_file(f"{self._folder}/{name}/cgroup.kill", "1")
+        write_file(f"{self._directory}/{name}/cgroup.kill", "1")
 
     def freeze(self, name: str, *, frozen: bool) -> None:
         """Writes cgroup.freeze."""
-        write_file(f"{self._folder}/{name}/cgroup.freeze", "1" if frozen else "0")
+        write_file(f"{self._directory}/{name}/cgroup.freeze", "1" if frozen else "0")
 
     def oom_kills(self, name: str) -> int:
         """Reads memory.events."""
-        return read_table(f"{self._folder}/{name}/memory.events").get("oom_kill", 0)
+        return read_table(f"{self._directory}/{name}/memory.events").get("oom_kill", 0)
 
     def watch_oom(self, name: str) -> int:
         """Opens memory.events, which signals EPOLLPRI whenever a counter changes."""
         try:
-            fd = os.open(f"{self._folder}/{name}/memory.events", os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(f"{self._directory}/{name}/memory.events", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             return -1
         self._kills[fd] = 0
@@ -203,8 +203,8 @@ class CgroupV2(CgroupBackend):
 
     def stats(self, name: str) -> dict[str, int]:
         """Returns the cgroup's resource usage."""
-        folder = f"{self._folder}/{name}"
-        cpu = read_table(f"{folder}/cpu.stat")
+        directory = f"{self._directory}/{name}"
+        cpu = read_table(f"{directory}/cpu.stat")
         result = {
             "cpu_usage_ns": cpu.get("usage_usec", 0) * 1000,
             "cpu_user_ns": cpu.get("user_usec", 0) * 1000,
@@ -212,21 +212,21 @@ class CgroupV2(CgroupBackend):
             "cpu_periods": cpu.get("nr_periods", 0),
             "cpu_throttled_periods": cpu.get("nr_throttled", 0),
             "cpu_throttled_ns": cpu.get("throttled_usec", 0) * 1000,
-            "pids_current": read_number(f"{folder}/pids.current"),
-            "pids_limit": max(read_number(f"{folder}/pids.max"), 0),
+            "pids_current": read_number(f"{directory}/pids.current"),
+            "pids_limit": max(read_number(f"{directory}/pids.max"), 0),
         }
-        usage = read_number(f"{folder}/memory.current")
-        memory = read_table(f"{folder}/memory.stat")
-        events = read_table(f"{folder}/memory.events")
+        usage = read_number(f"{directory}/memory.current")
+        memory = read_table(f"{directory}/memory.stat")
+        events = read_table(f"{directory}/memory.events")
         result["memory_usage_bytes"] = usage
         result["memory_working_set_bytes"] = max(usage - memory.get("inactive_file", 0), 0)
         result["memory_rss_bytes"] = memory.get("anon", 0)
         result["memory_cache_bytes"] = memory.get("file", 0)
-        result["memory_limit_bytes"] = max(read_number(f"{folder}/memory.max"), 0)
+        result["memory_limit_bytes"] = max(read_number(f"{directory}/memory.max"), 0)
         result["memory_failures"] = events.get("max", 0)
         result["oom_kills"] = events.get("oom_kill", 0)
         read = written = 0
-        for line in read_file(f"{folder}/io.stat").splitlines():
+        for line in read_file(f"{directory}/io.stat").splitlines():
             for field in line.split()[1:]:
                 key, _, value = field.partition("=")
                 if key == "rbytes":
@@ -237,31 +237,31 @@ class CgroupV2(CgroupBackend):
         result["block_write_bytes"] = written
         return result
 
-    def memory_held(self, name: str) -> int:
+    def memory_in_use(self, name: str) -> int:
         """Reads memory.current and memory.stat."""
-        folder = f"{self._folder}/{name}"
-        table = read_table(f"{folder}/memory.stat")
+        directory = f"{self._directory}/{name}"
+        table = read_table(f"{directory}/memory.stat")
         return max(
-            read_number(f"{folder}/memory.current") - table.get("active_file", 0) - table.get("inactive_file", 0), 0
+            read_number(f"{directory}/memory.current") - table.get("active_file", 0) - table.get("inactive_file", 0), 0
         )
 
     def remove(self, name: str) -> bool:
         """Removes the cgroup and its descendants."""
-        return remove_tree(f"{self._folder}/{name}")
+        return remove_tree(f"{self._directory}/{name}")
 
     def names(self) -> list[str]:
         """Returns the names of the cgroups under the parent."""
-        return list_groups(self._folder)
+        return list_cgroups(self._directory)
 
     def remove_parent(self) -> bool:
         """Removes the parent cgroup and any empty ancestors."""
-        folder = self._folder
-        while folder != self._mount:
+        directory = self._directory
+        while directory != self._mount:
             try:
-                os.rmdir(folder)
+                os.rmdir(directory)
             except FileNotFoundError:
                 pass
             except OSError:
-                return folder != self._folder
-            folder = os.path.dirname(folder)
+                return directory != self._directory
+            directory = os.path.dirname(directory)
         return True

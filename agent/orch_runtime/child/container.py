@@ -21,9 +21,9 @@ from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, rootfs, stage, terminal, userns
 from orch_runtime.child.init import run_init
 from orch_runtime.child.steps import (
+    close_all_except,
+    disable_imports,
     join_cgroups,
-    keep_only,
-    load_no_more_modules,
     loopback_up,
     set_names,
     set_oom_score,
@@ -51,11 +51,11 @@ class PreparedChild:
         self.own_mounts_fd = -1
         self.sysctl_fd = -1
         self.has_netns = False
-        #: The container's state folder on the host; -1 before the plan arrives and while it is hidden.
+        #: The container's state directory on the host; -1 before the plan arrives and while it is hidden.
         self.directory_fd = -1
         self._hidden: socket.socket | None = None
 
-    def hide_host_folders(self) -> None:
+    def hide_host_directories(self) -> None:
         """Closes host directories, through which execve could otherwise reach a program via /proc/self/fd/N.
 
         The state directory is still needed to record a failure. It is parked in a socket's queue, where no path can
@@ -69,8 +69,8 @@ class PreparedChild:
         if self.sysctl_fd >= 0:
             os.close(self.sysctl_fd)
 
-    def state_folder(self) -> int:
-        """Returns the state folder, or -1. The process must not execute a program afterwards."""
+    def state_directory(self) -> int:
+        """Returns the state directory, or -1. The process must not execute a program afterwards."""
         if self._hidden is None:
             return self.directory_fd
         return next(iter(socket.recv_fds(self._hidden, 1, 1)[1]), -1)
@@ -88,8 +88,8 @@ def run_container_child(
     exit_code = 126
     try:
         channel = prepared.channel
-        keep_only(channel.fileno(), prepared.host_mounts_fd)
-        load_no_more_modules()
+        close_all_except(channel.fileno(), prepared.host_mounts_fd)
+        disable_imports()
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
         if own_cgroup:
@@ -97,10 +97,10 @@ def run_container_child(
         # The keeper may be protected from the kernel's out-of-memory killer; a container must not inherit that.
         set_oom_score(0, [])
         prepared.own_mounts_fd, prepared.sysctl_fd = stage.prepare(stages, prepared.base, controllers)
-        _tell(channel, PREPARED)
+        _notify(channel, PREPARED)
         plan, fds = _receive_plan(channel)
         prepared.directory_fd = fds[0]
-        _become_container(prepared, plan, fds)
+        _start_container(prepared, plan, fds)
     except SetupFailed as error:
         exit_code = error.exit_code
         _report(prepared, error.exit_code, str(error))
@@ -118,7 +118,7 @@ def _report(prepared: PreparedChild, exit_code: int, message: str) -> None:
         prepared.channel.send(FAILED + document)
     except OSError:
         # The supervisor has died. Leave the report next to the state file for its successor.
-        if (directory_fd := prepared.state_folder()) >= 0:
+        if (directory_fd := prepared.state_directory()) >= 0:
             try:
                 fd = os.open(START_ERROR_FILE, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600, dir_fd=directory_fd)
                 os.write(fd, document)
@@ -174,7 +174,7 @@ def _enter_root(prepared: PreparedChild, plan: Plan, idmap_fd: int) -> None:
     rootfs.build_root(plan, root_tree, trees)
 
 
-def _become_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> None:
+def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> None:
     directory_fd, stdin, stdout, stderr, netns_fd, userns_fd, idmap_fd = fds
     warnings: list[str] = []
     process = plan["process"]
@@ -185,7 +185,7 @@ def _become_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> No
     _enter_root(prepared, plan, idmap_fd)
     uid, gid, groups, home = identity.resolve_user(process["user"])
     host_uid, host_gid = userns.host_owner(process, uid, gid)
-    execute.enter_working_directory(process["cwd"], make=True)
+    execute.enter_working_directory(process["cwd"], create=True)
     identity.set_rlimits(process["rlimits"], warnings)
     env = execute.environment(process["env"], home)
     master = -1
@@ -198,19 +198,19 @@ def _become_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> No
     execute.set_standard_descriptors([stdin, stdout, stderr], host_uid, host_gid)
     channel = prepared.channel
     _await_start(channel, directory_fd, warnings, master)
-    prepared.hide_host_folders()
+    prepared.hide_host_directories()
     if not plan["init"]:
         os.setsid()
     userns.enter(userns_fd, process.get("userns"), groups)
-    identity.become(process, uid, gid, groups, prepared.last_capability)
-    identity.filter_calls_at_last(process)
+    identity.confine(process, uid, gid, groups, prepared.last_capability)
+    identity.load_deferred_filter(process)
 
     def start_program() -> None:
         execute.reset_signals()
         try:
             if size is not None:
                 terminal.control(0)
-            _tell(channel, EXECUTING)
+            _notify(channel, EXECUTING)
             execute.execute(process["args"], env)
         except SetupFailed as error:
             _report(prepared, error.exit_code, str(error))
@@ -221,7 +221,7 @@ def _become_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> No
     start_program()
 
 
-def _tell(channel: socket.socket, message: bytes) -> None:
+def _notify(channel: socket.socket, message: bytes) -> None:
     try:
         channel.send(message)
     except OSError:

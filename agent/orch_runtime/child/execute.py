@@ -24,8 +24,8 @@ def environment(entries: list[str], home: str) -> dict[str, str]:
     return result
 
 
-def enter_working_directory(path: str, *, make: bool) -> None:
-    """Changes the working directory. With `make`, a missing directory is created, as in Docker.
+def enter_working_directory(path: str, *, create: bool) -> None:
+    """Changes the working directory. With `create`, a missing directory is created, as in Docker.
 
     Magic links such as /proc/self/fd/N and /proc/PID/root are rejected because they can lead to the host
     (CVE-2024-21626).
@@ -33,13 +33,13 @@ def enter_working_directory(path: str, *, make: bool) -> None:
     root = os.open("/", os.O_PATH)
     mask = os.umask(0o022)
     try:
-        fd = mounts.open_target(root, path, directory=True) if make else mounts.open_in_root(root, path, os.O_PATH)
+        fd = mounts.open_target(root, path, directory=True) if create else mounts.open_in_root(root, path, os.O_PATH)
         os.fchdir(fd)
         os.close(fd)
     except KernelError as error:
         is_link = error.number in (errno.ELOOP, errno.EXDEV)
-        why = "a link loops, or may lead outside of the container's root" if is_link else os.strerror(error.number)
-        raise SetupFailed(f"working directory {path}: {why}") from error
+        reason = "a link loops, or may lead outside of the container's root" if is_link else os.strerror(error.number)
+        raise SetupFailed(f"working directory {path}: {reason}") from error
     except OSError as error:
         raise SetupFailed(f"working directory {path}: {error.strerror}") from error
     finally:
@@ -117,7 +117,7 @@ def execute(args: list[str], env: dict[str, str]) -> None:
     if "/" in program:
         candidates = [program]
     else:
-        candidates = [f"{folder or '.'}/{program}" for folder in env.get("PATH", DEFAULT_PATH).split(":")]
+        candidates = [f"{directory or '.'}/{program}" for directory in env.get("PATH", DEFAULT_PATH).split(":")]
     kernel.close_range(3, kernel.FD_MAX, kernel.CLOSE_RANGE_CLOEXEC)
     refused: OSError | None = None
     for candidate in candidates:
@@ -136,7 +136,7 @@ def execute(args: list[str], env: dict[str, str]) -> None:
         if refused.errno == errno.ENOEXEC:
             hint = " (a script needs a #! line, and a binary must match this machine's architecture)"
         elif refused.errno == errno.EACCES:
-            hint = " (not executable for this user, or a folder)"
+            hint = " (not executable for this user, or a directory)"
         raise SetupFailed(f"{refused.filename}: {os.strerror(refused.errno or 0)}{hint}", CANNOT_EXECUTE)
     if "/" in program:
         raise SetupFailed(f"{program}: no such file in the container", NOT_FOUND)

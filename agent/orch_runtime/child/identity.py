@@ -68,9 +68,9 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
     groups = [*user["additional_gids"], *_group_numbers(user.get("groups", []))]  # older plans have no names
     user_name, _, group_name = user["name"].partition(":")
     accounts = _lines("/etc/passwd")
-    wanted = user_name or str(uid)
+    requested = user_name or str(uid)
     account = next((entry for entry in accounts if len(entry) >= 6 and user_name and entry[0] == user_name), None)
-    number = _number(wanted)
+    number = _number(requested)
     if account is None and number >= 0:
         account = next((entry for entry in accounts if len(entry) >= 6 and _number(entry[2]) == number), None)
     if account is not None:
@@ -130,13 +130,13 @@ def _set_groups(groups: list[int], gid: int) -> None:
             raise
 
 
-def become(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_capability: int) -> None:
+def confine(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_capability: int) -> None:
     """Sets the supplementary groups, GID, UID and capabilities, in the order that the kernel requires.
 
     Without no_new_privs, loading a seccomp filter needs CAP_SYS_ADMIN, so the filter is loaded first.
     """
     if not process["no_new_privileges"]:
-        _filter_calls(process)
+        _load_seccomp(process)
     masks = process["capabilities"]
     kernel.drop_bounding(masks["bounding"], last_capability)
     _set_groups(groups, gid)
@@ -159,13 +159,13 @@ def become(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_cap
     os.umask(process["user"]["umask"])
 
 
-def filter_calls_at_last(process: ProcessPlan) -> None:
-    """Loads the seccomp filter unless `become` already did. Call this late, so that little code runs under it."""
+def load_deferred_filter(process: ProcessPlan) -> None:
+    """Loads the seccomp filter unless `confine` already did. Call this late, so that little code runs under it."""
     if process["no_new_privileges"]:
-        _filter_calls(process)
+        _load_seccomp(process)
 
 
-def _filter_calls(process: ProcessPlan) -> None:
-    given = process.get("seccomp")  # plans of older containers have none
-    if given is not None:
-        load_filter(binascii.a2b_base64(given["program"]), given["flags"])
+def _load_seccomp(process: ProcessPlan) -> None:
+    seccomp = process.get("seccomp")  # plans of older containers have none
+    if seccomp is not None:
+        load_filter(binascii.a2b_base64(seccomp["program"]), seccomp["flags"])

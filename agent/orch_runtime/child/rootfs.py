@@ -11,7 +11,7 @@ import os
 
 from orch_kernel import KernelError, mounts, process
 from orch_kernel.user_namespace import in_user_namespace
-from orch_runtime.child.stage import EMPTY_FOLDER, NULL_DEVICE, ROOT_MOUNT_POINT, stage_directory
+from orch_runtime.child.stage import EMPTY_DIRECTORY, NULL_DEVICE, ROOT_MOUNT_POINT, stage_directory
 from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
@@ -162,7 +162,7 @@ def _mask(root_fd: int, path: str) -> None:
     fd = open_existing(root_fd, path)
     if fd < 0:
         return
-    source = EMPTY_FOLDER if mounts.is_directory(fd) else NULL_DEVICE
+    source = EMPTY_DIRECTORY if mounts.is_directory(fd) else NULL_DEVICE
     tree = mounts.open_tree(mounts.AT_FDCWD, source, mounts.OPEN_TREE_CLONE)
     mounts.move_mount_fd(tree, fd, path)
     os.close(tree)
@@ -181,7 +181,7 @@ def make_readonly(root_fd: int, path: str) -> None:
     os.close(fd)
 
 
-def make_device(root_fd: int, device: list[object]) -> None:
+def create_device(root_fd: int, device: list[object]) -> None:
     """Creates a device node from [path, mode, major, minor, uid, gid], unless the path exists."""
     path, mode, major, minor, uid, gid = device
     assert isinstance(path, str)
@@ -190,8 +190,8 @@ def make_device(root_fd: int, device: list[object]) -> None:
     assert isinstance(minor, int)
     assert isinstance(uid, int)
     assert isinstance(gid, int)
-    folder, _, name = path.rpartition("/")
-    parent = mounts.open_target(root_fd, folder or "/", directory=True)
+    directory, _, name = path.rpartition("/")
+    parent = mounts.open_target(root_fd, directory or "/", directory=True)
     try:
         os.mknod(name, mode, os.makedev(major, minor), dir_fd=parent)
         os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
@@ -208,9 +208,9 @@ def make_device(root_fd: int, device: list[object]) -> None:
 
 def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
     """Assembles the container's root in the staging mount namespace and switches to it."""
-    place = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
-    mounts.move_mount_fd(rootfs_tree, place, "rootfs")
-    os.close(place)
+    mount_point = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
+    mounts.move_mount_fd(rootfs_tree, mount_point, "rootfs")
+    os.close(mount_point)
     root_fd = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     stages = plan["stage"]
     later = []
@@ -228,7 +228,7 @@ def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
     for index in later:
         _attach_stage(plan, root_fd, index)
     for device in plan["devices"]:
-        make_device(root_fd, device)
+        create_device(root_fd, device)
     for path in plan["masked"]:
         _mask(root_fd, path)
     for path in plan["readonly"]:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 ROOT_MOUNT_POINT = "/root"
 NULL_DEVICE = "/null"
-EMPTY_FOLDER = "/empty"
+EMPTY_DIRECTORY = "/empty"
 #: The total size limit for a container's private file copies.
 COPIED_FILES_BYTES = 1 << 20
 # OCI config-linux, "Default Devices".
@@ -66,11 +66,11 @@ def _make_character_device(path: str, name: str, number: int) -> None:
     if not in_user_namespace():
         os.mknod(path, stat.S_IFCHR | 0o666, number)
         return
-    place = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+    mount_point = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
     tree = open_host_device(f"/dev/{name}")
-    mounts.move_mount_fd(tree, place, path)
+    mounts.move_mount_fd(tree, mount_point, path)
     os.close(tree)
-    os.close(place)
+    os.close(mount_point)
 
 
 def open_host_device(path: str) -> int:
@@ -100,17 +100,17 @@ def _mount_cgroup(directory: str, mount: MountPlan, controllers: list[tuple[str,
 def _build(stage: StagePlan, directory: str, controllers: list[tuple[str, str]]) -> None:
     root = stage["target"]
     for mount in stage["mounts"]:
-        place = directory + mount["target"][len(root) :]
-        if not os.path.isdir(place):
-            os.makedirs(place)
+        mount_point = directory + mount["target"][len(root) :]
+        if not os.path.isdir(mount_point):
+            os.makedirs(mount_point)
         if mount["kind"] == "cgroup":
-            _mount_cgroup(place, mount, controllers)
+            _mount_cgroup(mount_point, mount, controllers)
         else:
-            mounts.mount(mount["source"], place, mount["kind"], mount["flags"], mount["data"])
+            mounts.mount(mount["source"], mount_point, mount["kind"], mount["flags"], mount["data"])
         if mount["target"] == "/dev":
-            fill_dev(place)
-        if mount["target"] == "/proc" and mounts.filesystem_magic(place) != mounts.PROC_SUPER_MAGIC:
-            raise OSError(f"{place} is not procfs after mounting it")
+            fill_dev(mount_point)
+        if mount["target"] == "/proc" and mounts.filesystem_magic(mount_point) != mounts.PROC_SUPER_MAGIC:
+            raise OSError(f"{mount_point} is not procfs after mounting it")
 
 
 def _restrict(stage: StagePlan, directory: str, base: str) -> None:
@@ -120,16 +120,16 @@ def _restrict(stage: StagePlan, directory: str, base: str) -> None:
         _protect_proc(directory, base + _READONLY_PROC, stage["masked"])
         readonly = [path for path in readonly if path.count("/") != 1]
     for path in stage["masked"]:
-        place = directory + path[len(root) :]
+        mount_point = directory + path[len(root) :]
         try:
-            is_folder = stat.S_ISDIR(os.stat(place).st_mode)
+            is_directory = stat.S_ISDIR(os.stat(mount_point).st_mode)
         except OSError:
             continue
-        mounts.mount(base + (EMPTY_FOLDER if is_folder else NULL_DEVICE), place, "", mounts.MS_BIND)
+        mounts.mount(base + (EMPTY_DIRECTORY if is_directory else NULL_DEVICE), mount_point, "", mounts.MS_BIND)
     for path in readonly:
-        place = directory + path
-        if os.path.exists(place):
-            _bind_readonly(place, place, mounts.MS_REC)
+        mount_point = directory + path
+        if os.path.exists(mount_point):
+            _bind_readonly(mount_point, mount_point, mounts.MS_REC)
 
 
 def _bind_readonly(source: str, target: str, flags: int) -> None:
@@ -168,8 +168,8 @@ def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str
     mounts.mount("orch", base, "tmpfs", mounts.MS_NOSUID | mounts.MS_NOEXEC, _BASE_OPTIONS)
     os.mkdir(base + ROOT_MOUNT_POINT)
     _make_character_device(base + NULL_DEVICE, "null", os.makedev(1, 3))
-    os.mkdir(base + EMPTY_FOLDER, 0o755)
-    _bind_readonly(base + EMPTY_FOLDER, base + EMPTY_FOLDER, 0)
+    os.mkdir(base + EMPTY_DIRECTORY, 0o755)
+    _bind_readonly(base + EMPTY_DIRECTORY, base + EMPTY_DIRECTORY, 0)
     sysctl_fd = -1
     own_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     for index, stage in enumerate(stages):

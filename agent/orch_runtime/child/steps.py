@@ -17,7 +17,7 @@ _SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
 _setdomainname = calls.function("setdomainname", calls.c_char_p, calls.c_size_t)
 
 
-def load_no_more_modules() -> None:
+def disable_imports() -> None:
     """Disables imports in this process. Call this before entering the container's root.
 
     Python imports many modules lazily, and an image could place its own code where Python looks for them.
@@ -26,7 +26,7 @@ def load_no_more_modules() -> None:
     sys.path_hooks.clear()
 
 
-def keep_only(*descriptors: int) -> None:
+def close_all_except(*descriptors: int) -> None:
     """Closes all inherited descriptors except the standard streams and the given ones."""
     previous = 2
     for fd in sorted(descriptors):

@@ -41,7 +41,7 @@ def open_terminal(rows: int, columns: int) -> tuple[int, int]:
     return master, slave
 
 
-def hand_over(console_fd: int, master: int) -> None:
+def send_master(console_fd: int, master: int) -> None:
     """Sends the master over a Unix socket using the `--console-socket` protocol, and closes both.
 
     Raises:
@@ -75,8 +75,8 @@ def mount_console(slave: int) -> None:
     Symlinks are rejected, because one in the image could redirect the mount onto a kernel file.
     """
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    place = mounts.open_target(root_fd, "/dev/console", directory=False, no_symlinks=True)
+    mount_point = mounts.open_target(root_fd, "/dev/console", directory=False, no_symlinks=True)
     tree = mounts.open_tree(slave, "", mounts.AT_EMPTY_PATH | mounts.OPEN_TREE_CLONE)
-    mounts.move_mount_fd(tree, place, "/dev/console")
-    for fd in (tree, place, root_fd):
+    mounts.move_mount_fd(tree, mount_point, "/dev/console")
+    for fd in (tree, mount_point, root_fd):
         os.close(fd)

@@ -67,7 +67,7 @@ def open_mapped_rootfs(rootfs: RootfsPlan, base: str, ids: IdRange, namespace_fd
 
 
 def _map_layers(rootfs: RootfsPlan, namespace_fd: int) -> None:
-    """Enters a temporary mount namespace in which the folders of the root file system are idmapped.
+    """Enters a temporary mount namespace in which the directories of the root file system are idmapped.
 
     An overlay cannot be idmapped itself, and before Linux 6.15 its layers must be attached mounts.
     """
@@ -76,14 +76,14 @@ def _map_layers(rootfs: RootfsPlan, namespace_fd: int) -> None:
     if rootfs["kind"] == "bind":
         paths = {rootfs["path"]}
     else:
-        # overlayfs needs its upper and work folders on one mount.
+        # overlayfs needs its upper and work directories on one mount.
         paths = {os.path.commonpath([rootfs["upper"], rootfs["work"]]), *rootfs["lower"]}
     trees = {path: mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE) for path in sorted(paths)}
     for path, tree in trees.items():
         _map_tree(tree, namespace_fd, f"the layer {path}")
-        place = os.open(path, os.O_PATH)
-        mounts.move_mount_fd(tree, place, path)
-        os.close(place)
+        mount_point = os.open(path, os.O_PATH)
+        mounts.move_mount_fd(tree, mount_point, path)
+        os.close(mount_point)
         os.close(tree)
 
 
@@ -111,17 +111,17 @@ def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) ->
             _shift_staged(mount, stage_directory(index) + mount["target"].removeprefix(stage["target"]), ids)
 
 
-def _shift_staged(mount: MountPlan, place: str, ids: IdRange) -> None:
+def _shift_staged(mount: MountPlan, mount_point: str, ids: IdRange) -> None:
     """Shifts the ownership of a mount that a pooled child created before it knew the container's IDs."""
     if mount["kind"] == "devpts":
         data = ",".join(f"{key}={value}" if value else key for key, value in _shifted_options(mount, ids))
-        mounts.mount("", place, "", mounts.MS_REMOUNT | mount["flags"], data)
+        mounts.mount("", mount_point, "", mounts.MS_REMOUNT | mount["flags"], data)
     elif mount["kind"] == "tmpfs" and not mount["flags"] & mounts.MS_RDONLY:
-        device = os.stat(place).st_dev
-        for name in (".", *os.listdir(place)):
-            status = os.lstat(f"{place}/{name}")
+        device = os.stat(mount_point).st_dev
+        for name in (".", *os.listdir(mount_point)):
+            status = os.lstat(f"{mount_point}/{name}")
             if status.st_dev == device:
-                os.lchown(f"{place}/{name}", host_id(ids, status.st_uid), host_id(ids, status.st_gid))
+                os.lchown(f"{mount_point}/{name}", host_id(ids, status.st_uid), host_id(ids, status.st_gid))
 
 
 def enter(fd: int, ids: IdRange | None, groups: list[int]) -> None:

@@ -9,7 +9,7 @@ import base64
 import marshal
 from collections.abc import Mapping, Sequence
 
-from orch_runtime.config.memo import remembered
+from orch_runtime.config.cache import cached
 from orch_runtime.config.mounts import read_mount, split_stage
 from orch_runtime.config.parts import (
     check_id,
@@ -78,8 +78,8 @@ def read_process(process: ConfigReader, user: str | None) -> tuple[ProcessPlan, 
     for position, entry in enumerate(env):
         if "=" not in entry or entry.startswith("="):
             raise process.fail(f"env[{position}]", "must have the form NAME=value")
-    given = process.reader("capabilities")
-    masks = remembered("capabilities", given.raw, lambda: read_capabilities(given))
+    source = process.reader("capabilities")
+    masks = cached("capabilities", source.raw, lambda: read_capabilities(source))
     plan: ProcessPlan = {
         "args": args,
         "env": env,
@@ -157,23 +157,23 @@ def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> 
 def read_filter(seccomp: ConfigReader) -> FilterPlan:
     """Compiles `linux.seccomp`. The result is cached because compiling takes about 20 ms."""
 
-    def compile_it() -> FilterPlan:
+    def compute() -> FilterPlan:
         program, flags = compile_filter(seccomp.raw, seccomp.where("").rstrip("."))
         return {"program": base64.b64encode(program).decode(), "flags": flags}
 
-    return remembered("seccomp", seccomp.raw, compile_it)
+    return cached("seccomp", seccomp.raw, compute)
 
 
 def _paths(linux: ConfigReader, key: str) -> list[str]:
-    given = linux.texts(key)
-    return remembered("paths", given, lambda: [normal_path(entry, linux.where(key)) for entry in given])
+    source = linux.texts(key)
+    return cached("paths", source, lambda: [normal_path(entry, linux.where(key)) for entry in source])
 
 
 def _mount(entry: ConfigReader) -> MountPlan:
     # Bind sources differ per container, so caching them would only evict useful entries.
     if entry.raw.get("type") == "bind":
         return read_mount(entry)
-    return remembered("mount", entry.raw, lambda: read_mount(entry))
+    return cached("mount", entry.raw, lambda: read_mount(entry))
 
 
 def compile_config(
@@ -258,7 +258,7 @@ def compile_config(
         "shared": shared,
         "terminal": terminal,
         "stdin": stdin,
-        "limits": remembered("resources", resources.raw, lambda: read_limits(resources)),
+        "limits": cached("resources", resources.raw, lambda: read_limits(resources)),
         "log": None
         if log is None
         else {"path": normal_path(log.path, "log.path"), "max_bytes": log.max_bytes, "max_files": log.max_files},

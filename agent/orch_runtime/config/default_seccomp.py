@@ -30,7 +30,7 @@ pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readahead readlink readlin
 renameat2 rmdir sendfile sendfile64 splice sync sync_file_range sync_file_range2 arm_sync_file_range syncfs tee umask
 unlink unlinkat vmsplice cachestat inotify_add_watch inotify_init inotify_init1 inotify_rm_watch fanotify_mark
 """
-_WAITING = """
+_POLLING = """
 epoll_create epoll_create1 epoll_ctl epoll_ctl_old epoll_pwait epoll_pwait2 epoll_wait epoll_wait_old poll ppoll
 ppoll_time64 pselect6 pselect6_time64 select _newselect eventfd eventfd2 signalfd signalfd4 pipe pipe2 io_cancel
 io_destroy io_getevents io_pgetevents io_pgetevents_time64 io_setup io_submit
@@ -61,7 +61,7 @@ timerfd_gettime64 timerfd_settime timerfd_settime64 rt_sigaction rt_sigpending r
 rt_sigreturn rt_sigsuspend rt_sigtimedwait rt_sigtimedwait_time64 rt_tgsigqueueinfo sigaction sigaltstack signal
 sigpending sigprocmask sigreturn sigsuspend futex futex_time64 futex_wait futex_waitv futex_wake futex_requeue
 """
-_TALKING = """
+_SOCKETS_AND_IPC = """
 accept accept4 bind connect getpeername getsockname getsockopt listen recv recvfrom recvmmsg recvmmsg_time64 recvmsg
 send sendmmsg sendmsg sendto setsockopt shutdown socketcall socketpair ipc mq_getsetattr mq_notify mq_open
 mq_timedreceive mq_timedreceive_time64 mq_timedsend mq_timedsend_time64 mq_unlink msgctl msgget msgrcv msgsnd semctl
@@ -110,7 +110,7 @@ _AF_VSOCK = 40  # reaches the hypervisor regardless of network namespaces
 def default_profile() -> dict[str, Any]:
     """Returns the default profile in the format that `seccomp_profile.resolve_profile` reads."""
     rules: list[dict[str, Any]] = [
-        _allow(f"{_FILES} {_WAITING} {_MEMORY} {_PROCESSES} {_SIGNALS_AND_TIME} {_TALKING}".split()),
+        _allow(f"{_FILES} {_POLLING} {_MEMORY} {_PROCESSES} {_SIGNALS_AND_TIME} {_SOCKETS_AND_IPC}".split()),
         *(_allow(["personality"], _argument("SCMP_CMP_EQ", domain)) for domain in _PERSONALITIES),
         _allow(["socket"], _argument("SCMP_CMP_NE", _AF_VSOCK)),
         _refuse(["socket"], _argument("SCMP_CMP_EQ", _AF_VSOCK), code=errno.EAFNOSUPPORT),

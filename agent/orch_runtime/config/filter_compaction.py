@@ -28,12 +28,12 @@ MAX_INSTRUCTIONS = 4096  # BPF_MAXINSNS
 _Instruction = tuple[int, int, int, int]
 
 
-class _OtherKindError(Exception):
+class _UnsupportedProgramError(Exception):
     """The program contains an instruction or a jump that cannot be rewritten."""
 
 
 @value
-class _Answer:
+class _Verdict:
     """The outcome for a range of calls: a return value, or the position of the code that inspects their arguments."""
 
     value: int = 0
@@ -43,12 +43,12 @@ class _Answer:
 def compact(program: bytes) -> bytes:
     """Returns a shorter equivalent filter, or the original if none is found."""
     try:
-        made = _rewrite([*_INSTRUCTION.iter_unpack(program)])
-    except _OtherKindError:
+        result = _rewrite([*_INSTRUCTION.iter_unpack(program)])
+    except _UnsupportedProgramError:
         return program
-    if len(made) > MAX_INSTRUCTIONS or len(made) * _INSTRUCTION.size >= len(program):
+    if len(result) > MAX_INSTRUCTIONS or len(result) * _INSTRUCTION.size >= len(program):
         return program
-    return b"".join(_INSTRUCTION.pack(*instruction) for instruction in made)
+    return b"".join(_INSTRUCTION.pack(*instruction) for instruction in result)
 
 
 def _rewrite(program: list[_Instruction]) -> list[_Instruction]:
@@ -57,14 +57,14 @@ def _rewrite(program: list[_Instruction]) -> list[_Instruction]:
     starts = sorted(
         {0} | {number + extra for number in constants[_NUMBER] for extra in (0, 1) if number + extra >> 32 == 0}
     )
-    otherwise = next(value for value in range(1 << 16) if value not in constants[_ARCHITECTURE])
-    made: list[_Instruction] = [(_LOAD, 0, 0, _ARCHITECTURE)]
+    unknown_architecture = next(value for value in range(1 << 16) if value not in constants[_ARCHITECTURE])
+    result: list[_Instruction] = [(_LOAD, 0, 0, _ARCHITECTURE)]
     for architecture in architectures:
-        block = [(_LOAD, 0, 0, _NUMBER), *_search(program, _stretches(program, architecture, starts))]
-        made += [(_JEQ, 1, 0, architecture), (_JUMP, 0, 0, len(block)), *block]
-    others = _stretches(program, otherwise, starts)
-    return [*made, (_LOAD, 0, 0, _NUMBER), *_search(program, others)] if len(others) > 1 else [
-        *made, *_leaf(program, others[0][1])
+        block = [(_LOAD, 0, 0, _NUMBER), *_search(program, _ranges(program, architecture, starts))]
+        result += [(_JEQ, 1, 0, architecture), (_JUMP, 0, 0, len(block)), *block]
+    others = _ranges(program, unknown_architecture, starts)
+    return [*result, (_LOAD, 0, 0, _NUMBER), *_search(program, others)] if len(others) > 1 else [
+        *result, *_leaf(program, others[0][1])
     ]  # fmt: skip
 
 
@@ -72,86 +72,86 @@ def _compared(program: list[_Instruction]) -> dict[int, set[int]]:
     """Returns the constants with which the architecture and the call number are compared."""
     found: dict[int, set[int]] = {_NUMBER: set(), _ARCHITECTURE: set()}
     seen: set[tuple[int, int]] = set()
-    ways = [(0, -1)]
-    while ways:
-        position, holds = ways.pop()
-        if (position, holds) in seen:
+    pending = [(0, -1)]
+    while pending:
+        position, accumulator = pending.pop()
+        if (position, accumulator) in seen:
             continue
-        seen.add((position, holds))
+        seen.add((position, accumulator))
         code, if_true, if_false, operand = _at(program, position)
         if code == _LOAD:
             if operand >= _ARGUMENTS:
                 continue
-            ways.append((position + 1, operand))
+            pending.append((position + 1, operand))
         elif code == _JUMP:
-            ways.append((position + 1 + operand, holds))
-        elif code in _COMPARISONS and holds in found:
-            found[holds].add(operand)
-            ways += [(position + 1 + if_true, holds), (position + 1 + if_false, holds)]
+            pending.append((position + 1 + operand, accumulator))
+        elif code in _COMPARISONS and accumulator in found:
+            found[accumulator].add(operand)
+            pending += [(position + 1 + if_true, accumulator), (position + 1 + if_false, accumulator)]
         elif code != _RETURN:
-            raise _OtherKindError
+            raise _UnsupportedProgramError
     return found
 
 
 def _at(program: list[_Instruction], position: int) -> _Instruction:
     if position >= len(program):
-        raise _OtherKindError
+        raise _UnsupportedProgramError
     return program[position]
 
 
-def _stretches(program: list[_Instruction], architecture: int, starts: list[int]) -> list[tuple[int, _Answer]]:
+def _ranges(program: list[_Instruction], architecture: int, starts: list[int]) -> list[tuple[int, _Verdict]]:
     """Returns (first call number, verdict) for each range of an architecture, merging equal neighbours."""
-    stretches: list[tuple[int, _Answer]] = []
+    ranges: list[tuple[int, _Verdict]] = []
     for start in starts:
-        answer = _follow(program, {_NUMBER: start, _ARCHITECTURE: architecture})
-        if not stretches or stretches[-1][1] != answer:
-            stretches.append((start, answer))
-    return stretches
+        verdict = _follow(program, {_NUMBER: start, _ARCHITECTURE: architecture})
+        if not ranges or ranges[-1][1] != verdict:
+            ranges.append((start, verdict))
+    return ranges
 
 
-def _follow(program: list[_Instruction], known: dict[int, int]) -> _Answer:
-    position, holds = 0, -1
+def _follow(program: list[_Instruction], known: dict[int, int]) -> _Verdict:
+    position, accumulator = 0, -1
     while True:
         code, if_true, if_false, operand = _at(program, position)
         if code == _RETURN:
-            return _Answer(value=operand)
+            return _Verdict(value=operand)
         if code == _LOAD:
             if operand >= _ARGUMENTS:
-                return _Answer(tail=position)
-            holds = known[operand]
+                return _Verdict(tail=position)
+            accumulator = known[operand]
         elif code == _JUMP:
             position += operand
         else:
-            met = {_JEQ: holds == operand, _JGT: holds > operand, _JGE: holds >= operand}[code]
+            met = {_JEQ: accumulator == operand, _JGT: accumulator > operand, _JGE: accumulator >= operand}[code]
             position += if_true if met else if_false
         position += 1
 
 
-def _search(program: list[_Instruction], stretches: list[tuple[int, _Answer]]) -> list[_Instruction]:
+def _search(program: list[_Instruction], ranges: list[tuple[int, _Verdict]]) -> list[_Instruction]:
     """Returns instructions that find the call's range by binary search."""
-    if len(stretches) == 1:
-        return _leaf(program, stretches[0][1])
-    middle = len(stretches) // 2
-    below, above = _search(program, stretches[:middle]), _search(program, stretches[middle:])
-    first = stretches[middle][0]
+    if len(ranges) == 1:
+        return _leaf(program, ranges[0][1])
+    middle = len(ranges) // 2
+    below, above = _search(program, ranges[:middle]), _search(program, ranges[middle:])
+    first = ranges[middle][0]
     if len(below) <= _LONGEST_BRANCH:
         return [(_JGE, len(below), 0, first), *below, *above]
     return [(_JGE, 0, 1, first), (_JUMP, 0, 0, len(below)), *below, *above]
 
 
-def _leaf(program: list[_Instruction], answer: _Answer) -> list[_Instruction]:
+def _leaf(program: list[_Instruction], verdict: _Verdict) -> list[_Instruction]:
     """Returns a leaf of the search: a return instruction, or a copy of the argument checks."""
-    if answer.tail < 0:
-        return [(_RETURN, 0, 0, answer.value)]
+    if verdict.tail < 0:
+        return [(_RETURN, 0, 0, verdict.value)]
     reached: set[int] = set()
-    ways = [answer.tail]
-    while ways:
-        position = ways.pop()
+    pending = [verdict.tail]
+    while pending:
+        position = pending.pop()
         if position not in reached:
             reached.add(position)
-            ways += _next(program, position)
+            pending += _next(program, position)
     places = {position: place for place, position in enumerate(sorted(reached))}
-    made: list[_Instruction] = []
+    result: list[_Instruction] = []
     for position, place in places.items():
         code, if_true, if_false, operand = program[position]
         if code == _JUMP:
@@ -159,8 +159,8 @@ def _leaf(program: list[_Instruction], answer: _Answer) -> list[_Instruction]:
         elif code in (*_COMPARISONS, _JSET):
             if_true = places[position + 1 + if_true] - place - 1
             if_false = places[position + 1 + if_false] - place - 1
-        made.append((code, if_true, if_false, operand))
-    return made
+        result.append((code, if_true, if_false, operand))
+    return result
 
 
 def _next(program: list[_Instruction], position: int) -> list[int]:
@@ -173,4 +173,4 @@ def _next(program: list[_Instruction], position: int) -> list[int]:
         return [position + 1 + if_true, position + 1 + if_false]
     if code in (_LOAD, _AND):
         return [position + 1]
-    raise _OtherKindError
+    raise _UnsupportedProgramError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from _blake2 import blake2b  # the C module: `hashlib` loads OpenSSL
 
-from orch_runtime.config.memo import remembered
+from orch_runtime.config.cache import cached
 from orch_runtime.config.parts import normal_path
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
@@ -29,7 +29,7 @@ _FLAGS: dict[str, tuple[int, int, bool]] = {
 #: Shifts the owners in a bind mount to the ids of the container's user namespace.
 IDMAP_OPTION = "ridmap"
 _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rslave": 1 << 19}
-_NO_MEANING = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off", IDMAP_OPTION}
+_IGNORED_OPTIONS = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off", IDMAP_OPTION}
 #: An orch extension: `x-orch.subpath=a/b` bind-mounts a path within the source, which may contain symlinks.
 SUBPATH_OPTION = "x-orch.subpath="
 #: An orch extension: the container gets a private copy of the source, which must be a small regular file.
@@ -73,7 +73,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
             raise InvalidConfig(f"{reader.where('options')}[{position}]", f"{option} is not supported by this runtime")
         elif option.startswith(SUBPATH_OPTION):
             subpath = option.removeprefix(SUBPATH_OPTION)
-        elif option not in _NO_MEANING and option != NO_SYMLINKS_OPTION and not option.startswith(HIDE_OPTION):
+        elif option not in _IGNORED_OPTIONS and option != NO_SYMLINKS_OPTION and not option.startswith(HIDE_OPTION):
             data.append(option)
     reader.ignore("options")
     reader.finish()
@@ -104,7 +104,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
     }
 
 
-def beneath(path: str, root: str) -> bool:
+def is_within(path: str, root: str) -> bool:
     """Returns whether `path` is `root` or a descendant of it."""
     return path == root or path.startswith(root + "/")
 
@@ -128,22 +128,22 @@ def split_stage(
     stages: list[StagePlan] = []
     rest = list(mounts)
     for root in STAGED_ROOTS:
-        first = next((mount for mount in rest if beneath(mount["target"], root)), None)
+        first = next((mount for mount in rest if is_within(mount["target"], root)), None)
         if first is None or first["target"] != root or first["kind"] == "bind":
             continue
         taken: list[MountPlan] = []
         for mount in rest:
-            if not beneath(mount["target"], root):
+            if not is_within(mount["target"], root):
                 continue
             if mount["kind"] == "bind" or (taken and mount["target"] not in _STAGED_CHILDREN):
                 break
             taken.append(mount)
         rest = [mount for mount in rest if mount not in taken]
         over = [mount["target"] for mount in rest]
-        stage_masked = [path for path in masked if beneath(path, root) and path not in over]
-        stage_readonly = [path for path in readonly if beneath(path, root)]
+        stage_masked = [path for path in masked if is_within(path, root) and path not in over]
+        stage_readonly = [path for path in readonly if is_within(path, root)]
         masked = [path for path in masked if path not in stage_masked]
         readonly = [path for path in readonly if path not in stage_readonly or path in over]
         stages.append({"target": root, "mounts": taken, "masked": stage_masked, "readonly": stage_readonly})
-    key = remembered("stages", stages, lambda: _stage_key(stages))
+    key = cached("stages", stages, lambda: _stage_key(stages))
     return stages, key, rest, masked, readonly

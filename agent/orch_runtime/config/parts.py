@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from orch_runtime.capabilities import NUMBERS, last_capability, mask_of
+from orch_runtime.capabilities import NUMBERS, capability_mask, last_capability
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.values import value
 
@@ -80,7 +80,7 @@ def read_capabilities(sets: ConfigReader) -> dict[str, int]:
             # OCI config.md, "Linux Process": unknown capabilities should only be logged.
             if capability not in NUMBERS and not sets.note(name, capability):
                 raise sets.fail(f"{name}[{position}]", f"{capability!r} is not a capability")
-        masks[name] = mask_of([capability for capability in names if capability in NUMBERS]) & known
+        masks[name] = capability_mask([capability for capability in names if capability in NUMBERS]) & known
     sets.finish()
     if masks["effective"] & ~masks["permitted"]:
         raise sets.fail("effective", "has a capability that is not in permitted")

@@ -21,7 +21,7 @@ class ConfigReader:
             raise InvalidConfig(path or "config", f"must be an object, not {type(value).__name__}")
         self._value: Mapping[str, Any] = value
         self._path = path
-        self._asked: set[str] = set()
+        self._seen: set[str] = set()
         # If set, unknown keys are collected here instead of being rejected (OCI config.md, "Extensibility").
         self._unknown = unknown
 
@@ -34,43 +34,43 @@ class ConfigReader:
         """Returns the JSON path of a key."""
         return f"{self._path}.{key}" if self._path else key
 
-    def fail(self, key: str, why: str) -> InvalidConfig:
+    def fail(self, key: str, reason: str) -> InvalidConfig:
         """Returns an error for a key."""
-        return InvalidConfig(self.where(key), why)
+        return InvalidConfig(self.where(key), reason)
 
     def has(self, key: str) -> bool:
         """Returns whether the key is present and not null."""
-        self._asked.add(key)
+        self._seen.add(key)
         return self._value.get(key) is not None
 
-    def _get(self, key: str, kind: type | tuple[type, ...], name: str, otherwise: Any) -> Any:
-        self._asked.add(key)
+    def _get(self, key: str, kind: type | tuple[type, ...], name: str, default: Any) -> Any:
+        self._seen.add(key)
         value = self._value.get(key)
         if value is None:
-            if otherwise is _MISSING:
+            if default is _MISSING:
                 raise self.fail(key, "is required")
-            return otherwise
+            return default
         if not isinstance(value, kind) or (isinstance(value, bool) and kind is int):
             raise self.fail(key, f"must be {name}, not {type(value).__name__}")
         return value
 
-    def text(self, key: str, otherwise: Any = _MISSING) -> str:
+    def text(self, key: str, default: Any = _MISSING) -> str:
         """Returns a string without NUL."""
-        value: str = self._get(key, str, "a string", otherwise)
+        value: str = self._get(key, str, "a string", default)
         if "\0" in value:
             raise self.fail(key, "must not contain a NUL character")
         return value
 
-    def integer(self, key: str, low: int, high: int, otherwise: Any = _MISSING) -> int:
+    def integer(self, key: str, low: int, high: int, default: Any = _MISSING) -> int:
         """Returns an integer between `low` and `high`, inclusive."""
-        value: int = self._get(key, int, "an integer", otherwise)
-        if value is not otherwise and not low <= value <= high:
+        value: int = self._get(key, int, "an integer", default)
+        if value is not default and not low <= value <= high:
             raise self.fail(key, f"must be between {low} and {high}, not {value}")
         return value
 
-    def boolean(self, key: str, *, otherwise: bool = False) -> bool:
+    def boolean(self, key: str, *, default: bool = False) -> bool:
         """Returns a boolean."""
-        return bool(self._get(key, bool, "true or false", otherwise))
+        return bool(self._get(key, bool, "true or false", default))
 
     def texts(self, key: str, limit: int = 4096) -> list[str]:
         """Returns a list of strings, empty when absent."""
@@ -115,7 +115,7 @@ class ConfigReader:
 
     def ignore(self, *keys: str) -> None:
         """Accepts keys that do not apply to this runtime."""
-        self._asked.update(keys)
+        self._seen.update(keys)
 
     def note(self, key: str, what: str) -> bool:
         """Records an ignored value. Returns False if this reader is strict and the value must be rejected."""
@@ -127,7 +127,7 @@ class ConfigReader:
     def finish(self) -> None:
         """Rejects or records every non-empty key that was not read."""
         for key, value in self._value.items():
-            if key not in self._asked and value not in (None, [], {}, "", False):
+            if key not in self._seen and value not in (None, [], {}, "", False):
                 if self._unknown is not None:
                     self._unknown.append(self.where(key))
                     continue

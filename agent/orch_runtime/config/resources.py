@@ -58,15 +58,15 @@ def _read_block_io(block: ConfigReader, limits: LimitsPlan) -> None:
     weight = block.integer("weight", 0, 1000, 0)
     if weight:
         limits["block_weight"] = block.integer("weight", 10, 1000)
-    wanted: list[list[str | int]] = []
+    requested: list[list[str | int]] = []
     for key, word in (("weightDevice", "weight"), *_THROTTLES.items()):
         for entry in block.readers(key, 256):
             device = f"{entry.integer('major', 0, 1 << 31)}:{entry.integer('minor', 0, 1 << 31)}"
             value = entry.integer("weight", 10, 1000) if word == "weight" else entry.integer("rate", 0, _MAX)
             entry.finish()
-            wanted.append([device, word, value])
-    if wanted:
-        limits["block_devices"] = wanted
+            requested.append([device, word, value])
+    if requested:
+        limits["block_devices"] = requested
     block.finish()
 
 

@@ -39,13 +39,13 @@ class Host:
     kernel: tuple[int, int]
 
     @classmethod
-    def here(cls) -> Host:
+    def local(cls) -> Host:
         """Returns the local host."""
         system = os.uname()
-        return cls.of(system.machine, system.release)
+        return cls.from_uname(system.machine, system.release)
 
     @classmethod
-    def of(cls, machine: str, release: str) -> Host:
+    def from_uname(cls, machine: str, release: str) -> Host:
         """Builds a host from uname(2) fields. An unparsable release counts as 0.0."""
         found = re.match(r"(\d+)\.(\d+)", release)
         return cls(machine, (int(found[1]), int(found[2])) if found else (0, 0))
@@ -68,7 +68,7 @@ def read_profile(text: str, path: str = "seccomp") -> dict[str, object]:
     return profile
 
 
-def own_architectures(machine: str) -> list[str]:
+def native_architectures(machine: str) -> list[str]:
     """Returns the architectures that a machine can run, starting with the native one."""
     return list(_ARCHITECTURES[machine])
 
@@ -89,7 +89,7 @@ def resolve_profile(
         resolved["flags"] = top.texts("flags", 16)
     resolved["architectures"] = _architectures(top, host)
     resolved["syscalls"] = [
-        _rule(rule) for rule in top.readers("syscalls", MAX_RULES) if _holds(rule, capabilities, host)
+        _rule(rule) for rule in top.readers("syscalls", MAX_RULES) if _applies(rule, capabilities, host)
     ]
     top.finish()
     return resolved
@@ -99,8 +99,8 @@ def _architectures(top: ConfigReader, host: Host) -> list[str]:
     if top.has("archMap") and top.has("architectures"):
         raise top.fail("archMap", "cannot be combined with architectures")
     if not top.has("archMap"):
-        return top.texts("architectures", 32) or own_architectures(host.machine)
-    own = own_architectures(host.machine)
+        return top.texts("architectures", 32) or native_architectures(host.machine)
+    own = native_architectures(host.machine)
     found = own[:1]
     for entry in top.readers("archMap", 64):
         name, others = entry.text("architecture"), entry.texts("subArchitectures", 32)
@@ -136,20 +136,20 @@ def _argument(entry: ConfigReader) -> dict[str, Any]:
     return resolved
 
 
-def _holds(rule: ConfigReader, capabilities: Collection[str], host: Host) -> bool:
+def _applies(rule: ConfigReader, capabilities: Collection[str], host: Host) -> bool:
     """Returns whether all of a rule's `includes` and none of its `excludes` match."""
     includes, excludes = rule.reader("includes"), rule.reader("excludes")
-    wanted, unwanted = includes.texts("caps", 64), excludes.texts("caps", 64)
-    here = _GO_ARCHITECTURE[host.machine]
-    on, not_on = includes.texts("arches", 64), excludes.texts("arches", 64)
+    included_caps, excluded_caps = includes.texts("caps", 64), excludes.texts("caps", 64)
+    arch = _GO_ARCHITECTURE[host.machine]
+    included_arches, excluded_arches = includes.texts("arches", 64), excludes.texts("arches", 64)
     newer, older = _kernel(includes), _kernel(excludes)
     includes.finish()
     excludes.finish()
     return (
-        all(name in capabilities for name in wanted)
-        and not any(name in capabilities for name in unwanted)
-        and (not on or here in on)
-        and here not in not_on
+        all(name in capabilities for name in included_caps)
+        and not any(name in capabilities for name in excluded_caps)
+        and (not included_arches or arch in included_arches)
+        and arch not in excluded_arches
         and (newer is None or host.kernel >= newer)
         and (older is None or host.kernel < older)
     )

@@ -47,10 +47,10 @@ def _pid_namespace(pid: int) -> int:
 class ContainerCgroup:
     """A container's cgroup. `path` starts at the root of the hierarchy and is empty if the container has no cgroup."""
 
-    def __init__(self, path: str, first_process: int = 0) -> None:
+    def __init__(self, path: str, init_pid: int = 0) -> None:
         parent, _, self._name = path.rstrip("/").rpartition("/")
         self.path = path
-        self._is_alone = False
+        self._has_pid_namespace = False
         self.backend: CgroupBackend
         if not path:
             from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- rarely needed
@@ -58,9 +58,9 @@ class ContainerCgroup:
             self._name = "container"
             self.backend = NoCgroups()
             # If the container shares our PID namespace, the namespace does not identify its processes.
-            self._is_alone = bool(first_process) and _pid_namespace(first_process) != _pid_namespace(os.getpid())
-            if self._is_alone:
-                self.backend.adopt(self._name, first_process)
+            self._has_pid_namespace = bool(init_pid) and _pid_namespace(init_pid) != _pid_namespace(os.getpid())
+            if self._has_pid_namespace:
+                self.backend.adopt(self._name, init_pid)
             return
         if not self._name or ".." in path.split("/"):
             raise InvalidConfig("linux.cgroupsPath", f"{path!r} must name a cgroup below the root, without '..'")
@@ -69,15 +69,15 @@ class ContainerCgroup:
     def create(self) -> None:
         """Creates the cgroup. On v1, also populates its cpuset so that processes can join it."""
         self.backend.create(self._name)
-        cpuset = self.folder("cpuset")
+        cpuset = self.directory("cpuset")
         if self.backend.version == 1 and cpuset:
             from orch_runtime.cgroups.v1 import fill_cpuset  # noqa: PLC0415 -- v1 only
 
             fill_cpuset(cpuset, cpuset.removesuffix(self.path))
 
-    def folder(self, controller: str) -> str:
+    def directory(self, controller: str) -> str:
         """Returns the cgroup's directory for a controller, or an empty string if there is none."""
-        return self.backend.folder(controller, self._name)
+        return self.backend.directory(controller, self._name)
 
     def join_paths(self) -> list[str]:
         """Returns the cgroup directories that a process must join."""
@@ -106,17 +106,17 @@ class ContainerCgroup:
         warnings = self.backend.set_limits(self._name, limits)
         writes = read_extra_writes(cleaned, self.backend.version)
         for controller, file, value in writes:
-            folder = self.folder(controller)
-            if not folder or not os.path.exists(f"{folder}/{file}"):
+            directory = self.directory(controller)
+            if not directory or not os.path.exists(f"{directory}/{file}"):
                 raise KernelError(
                     f"set {file} = {value}: the {controller} controller has no such file here", errno.ENOENT
                 )
-            write_file(f"{folder}/{file}", value)
+            write_file(f"{directory}/{file}", value)
         return warnings
 
     def processes(self) -> list[int]:
         """Returns the PIDs in the cgroup or, without a cgroup, in the container's own PID namespace."""
-        if not self.path and not self._is_alone:
+        if not self.path and not self._has_pid_namespace:
             return []
         return self.backend.processes(self._name)
 
@@ -136,9 +136,9 @@ class ContainerCgroup:
         """Freezes or thaws the cgroup."""
         self.backend.freeze(self._name, frozen=frozen)
 
-    def thaw_elsewhere(self, pid: int) -> None:
+    def thaw_process(self, pid: int) -> None:
         """Thaws the v1 freezer cgroup that a process has been moved to, because SIGKILL has no effect while frozen."""
-        own = self.folder("freezer") if self.backend.version == 1 else ""
+        own = self.directory("freezer") if self.backend.version == 1 else ""
         if not own:
             return
         for line in read_file(f"/proc/{pid}/cgroup").splitlines():
@@ -149,10 +149,10 @@ class ContainerCgroup:
     def frozen(self) -> bool:
         """Returns whether the cgroup is frozen."""
         if self.backend.version == 1:
-            return read_file(f"{self.folder('freezer')}/freezer.state").strip() in ("FROZEN", "FREEZING")
+            return read_file(f"{self.directory('freezer')}/freezer.state").strip() in ("FROZEN", "FREEZING")
         if not self.path:
             return False
-        return read_file(f"{self.folder('')}/cgroup.freeze").strip() == "1"
+        return read_file(f"{self.directory('')}/cgroup.freeze").strip() == "1"
 
     def stats(self) -> dict[str, int]:
         """Returns the cgroup's resource usage."""

@@ -8,14 +8,14 @@ import os
 from orch_kernel import process as kernel
 from orch_runtime.capabilities import last_capability
 from orch_runtime.child import execute, identity
-from orch_runtime.child.steps import join_cgroups, keep_only
+from orch_runtime.child.steps import close_all_except, join_cgroups
 from orch_runtime.errors import InvalidConfig, WrongState
 from orch_runtime.oci import program
 from orch_runtime.oci.cgroup import ContainerCgroup
 from orch_runtime.oci.config.process import ProcessSpec
 from orch_runtime.oci.config.spec import NAMESPACES
-from orch_runtime.oci.init import READY, failure_of, give_streams, report
-from orch_runtime.oci.launch import end_child, receive
+from orch_runtime.oci.init import READY, chown_streams, parse_failure, report
+from orch_runtime.oci.launch import kill_child, receive
 from orch_runtime.oci.state import ContainerRecord, open_process
 from orch_runtime.values import value
 
@@ -67,16 +67,18 @@ def _run_intermediate(  # noqa: PLR0917 -- called once, in a fork
     try:
         # Do this before the container can see us, because our /proc/PID exposes the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
-        keep_only(channel.fileno(), pidfd, *request.preserved, *([request.console] if request.console >= 0 else []))
-        if request.process.first_processors:
-            os.sched_setaffinity(0, request.process.first_processors)
+        close_all_except(
+            channel.fileno(), pidfd, *request.preserved, *([request.console] if request.console >= 0 else [])
+        )
+        if request.process.initial_cpus:
+            os.sched_setaffinity(0, request.process.initial_cpus)
         flags = _foreign_namespaces(record.pid)
         root_fd = -1 if request.own_mounts else os.open(f"/proc/{record.pid}/root", os.O_PATH | os.O_DIRECTORY)
         attributes_fd = program.open_attributes(request.process)
         program.load_modules(request.process, request.console, request.seccomp)
         join_cgroups(join)
-        if request.process.processors:
-            os.sched_setaffinity(0, request.process.processors)
+        if request.process.cpus:
+            os.sched_setaffinity(0, request.process.cpus)
         kernel.setns(pidfd, flags, "the container's namespaces")
         if root_fd >= 0:
             os.fchdir(root_fd)
@@ -98,7 +100,7 @@ def _run_program(
     code = 1
     try:
         keep = {channel.fileno(), *request.preserved}
-        keep_only(*keep, *(fd for fd in (request.console, attributes_fd) if fd >= 0))
+        close_all_except(*keep, *(fd for fd in (request.console, attributes_fd) if fd >= 0))
         if in_user_namespace:
             os.setresgid(0, 0, 0)
             os.setresuid(0, 0, 0)
@@ -109,7 +111,7 @@ def _run_program(
         user = plan["user"]
         _, _, _, home = identity.resolve_user(user)
         env = execute.environment(plan["env"], home)
-        program.enter_working_directory(plan["cwd"], make=False)
+        program.enter_working_directory(plan["cwd"], create=False)
         path = program.find_program(plan["args"], env)
         program.set_rlimits(plan["rlimits"])
         if request.console >= 0:
@@ -117,15 +119,15 @@ def _run_program(
 
             master, slave = terminal.open_terminal(request.process.rows, request.process.columns)
             terminal.take_control(slave, user["uid"])
-            terminal.hand_over(request.console, master)
+            terminal.send_master(request.console, master)
             execute.set_standard_descriptors([slave, slave, slave], user["uid"], user["gid"])
         else:
             execute.replace_host_null()
-            give_streams(user["uid"], user["gid"])
+            chown_streams(user["uid"], user["gid"])
         execute.reset_signals()
         channel.send(READY)
         program.keep_preserved(request.preserved)
-        program.become(request.process, attributes_fd, request.seccomp, last, channel)
+        program.confine(request.process, attributes_fd, request.seccomp, last, channel)
         program.execute_program(path, plan["args"], env)
     except BaseException as error:
         code = report(channel, error)
@@ -137,20 +139,23 @@ def _await_program(channel: _socket.socket, request: ExecRequest, record: Contai
     """Waits for the channel to close on execve, and raises any error that the child reports instead."""
     data, rights, _, _ = channel.recvmsg(65536, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
     if rights:
-        from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- rarely needed
+        from orch_runtime.oci.seccomp_notify import send_listener  # noqa: PLC0415 -- rarely needed
 
-        hand_on(rights, request.seccomp_config, record, pid)
+        send_listener(rights, request.seccomp_config, record, pid)
         data = channel.recv(65536)
     if data:
-        raise failure_of(data)
+        raise parse_failure(data)
 
 
-def _below(folders: list[str], subgroup: str) -> list[str]:
+def _below(directories: list[str], subgroup: str) -> list[str]:
     """Returns the directories of a child cgroup, falling back to the container's in hierarchies that lack it."""
     if ".." in subgroup.split("/"):
         raise InvalidConfig("--cgroup", f"{subgroup!r} must be below the container's cgroup")
-    below = [f"{folder}/{subgroup}" if os.path.isdir(f"{folder}/{subgroup}") else folder for folder in folders]
-    if below == folders:
+    below = [
+        f"{directory}/{subgroup}" if os.path.isdir(f"{directory}/{subgroup}") else directory
+        for directory in directories
+    ]
+    if below == directories:
         raise InvalidConfig("--cgroup", f"the container has no cgroup {subgroup!r}")
     return below
 
@@ -169,8 +174,8 @@ def execute_in(record: ContainerRecord, request: ExecRequest) -> int:
     if request.subgroup:
         join = _below(join, request.subgroup)
     ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-    middle = os.fork()
-    if middle == 0:
+    intermediate = os.fork()
+    if intermediate == 0:
         _run_intermediate(request, theirs, record, pidfd, join, last_capability())
     theirs.close()
     ours.settimeout(_SETUP_TIMEOUT_S)
@@ -187,10 +192,10 @@ def execute_in(record: ContainerRecord, request: ExecRequest) -> int:
         _await_program(ours, request, record, pid)
     except BaseException:
         if pid:
-            end_child(pid)
+            kill_child(pid)
         raise
     finally:
-        os.waitpid(middle, 0)
+        os.waitpid(intermediate, 0)
         os.close(pidfd)
         ours.close()
     return pid

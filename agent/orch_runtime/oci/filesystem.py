@@ -12,7 +12,7 @@ import stat
 
 from orch_kernel import KernelError, mounts, process
 from orch_kernel.user_namespace import in_user_namespace
-from orch_runtime.child.rootfs import make_device, make_readonly, open_existing
+from orch_runtime.child.rootfs import create_device, make_readonly, open_existing
 from orch_runtime.child.stage import default_devices, default_links, open_host_device
 from orch_runtime.errors import SetupFailed
 
@@ -49,9 +49,9 @@ def enter_rootfs(spec: ContainerSpec) -> int:
     if spec.rootfs_propagation & 1 << 20:
         mounts.mount("", _parent_mount(os.path.realpath(spec.rootfs)), "", mounts.MS_PRIVATE)
     tree = mounts.open_tree(mounts.AT_FDCWD, spec.rootfs, mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
-    place = os.open(spec.rootfs, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    mounts.move_mount_fd(tree, place, "rootfs")
-    os.close(place)
+    mount_point = os.open(spec.rootfs, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    mounts.move_mount_fd(tree, mount_point, "rootfs")
+    os.close(mount_point)
     if not spec.rootfs_propagation & 1 << 20:
         mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_PRIVATE, name="rootfs")
     # Return the mount's descriptor, because the path might resolve to the directory underneath.
@@ -75,7 +75,7 @@ def open_bind(mount: OciMount, spec: ContainerSpec) -> int:
     return tree
 
 
-def open_ahead(spec: ContainerSpec) -> dict[int, int]:
+def preopen_mounts(spec: ContainerSpec) -> dict[int, int]:
     """Opens the mounts that the container's process would lack the privileges to open.
 
     These are idmapped mounts and, with a user namespace, bind sources and /dev. Call this before forking.
@@ -85,13 +85,13 @@ def open_ahead(spec: ContainerSpec) -> dict[int, int]:
     """
     new_users = "user" in spec.new_namespaces and os.geteuid() == 0
     other_users = new_users or (os.geteuid() == 0 and any(kind == "user" for kind, _ in spec.joined_namespaces))
-    ahead = {}
+    preopened = {}
     for position, mount in enumerate(spec.mounts):
         if mount.kind == "bind" and (mount.idmap or other_users):
-            ahead[position] = open_bind(mount, spec)
+            preopened[position] = open_bind(mount, spec)
         elif (mount.kind, mount.target) == ("tmpfs", "/dev") and new_users and not in_user_namespace():
-            ahead[position] = _open_dev(mount, spec)
-    return ahead
+            preopened[position] = _open_dev(mount, spec)
+    return preopened
 
 
 def _open_dev(mount: OciMount, spec: ContainerSpec) -> int:
@@ -103,13 +103,13 @@ def _open_dev(mount: OciMount, spec: ContainerSpec) -> int:
     )
     umask = os.umask(0)
     try:
-        for path, device in _wanted_devices(spec).items():
+        for path, device in _all_devices(spec).items():
             if path.startswith("/dev/"):
                 _, mode, major, minor, uid, gid = device
                 owner = [outside_id(spec.uid_maps, uid), outside_id(spec.gid_maps, gid)]
-                make_device(tree, [path.removeprefix("/dev"), mode, major, minor, *owner])
-        for folder, _, _ in os.walk(f"/proc/self/fd/{tree}/"):
-            os.chown(folder, outside_id(spec.uid_maps, 0), outside_id(spec.gid_maps, 0))
+                create_device(tree, [path.removeprefix("/dev"), mode, major, minor, *owner])
+        for directory, _, _ in os.walk(f"/proc/self/fd/{tree}/"):
+            os.chown(directory, outside_id(spec.uid_maps, 0), outside_id(spec.gid_maps, 0))
     finally:
         os.umask(umask)
     return tree
@@ -134,7 +134,7 @@ def _attach(tree: int, mount: OciMount, root_fd: int) -> None:
     os.close(fd)
 
 
-def _settle(tree: int, mount: OciMount) -> None:
+def _apply_attributes(tree: int, mount: OciMount) -> None:
     if mount.set_attributes or mount.clear_attributes:
         mounts.set_mount_attributes(
             tree, mount.set_attributes, clear=mount.clear_attributes, name=f"options of {mount.target}"
@@ -164,24 +164,24 @@ def _mount_cgroups(
         else:
             tree = mounts.open_tree(mounts.AT_FDCWD, f"/sys/fs/cgroup{group}", mounts.OPEN_TREE_CLONE)
         _attach(tree, mount, root_fd)
-        _settle(tree, mount)
+        _apply_attributes(tree, mount)
         os.close(tree)
         return
     top = mounts.detached_filesystem("tmpfs", [("mode", "755"), ("size", "64k")], _HARDENED & ~1)
     _attach(top, mount, root_fd)
     for name, options in controllers:
         os.mkdir(name, 0o755, dir_fd=top)
-        place = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=top)
+        mount_point = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=top)
         if own_namespace:
             pairs = [(option, "") for option in options.split(",")]
             tree = mounts.detached_filesystem("cgroup", pairs, _HARDENED & ~1)
         else:
             tree = mounts.open_tree(mounts.AT_FDCWD, f"/sys/fs/cgroup/{name}{group}", mounts.OPEN_TREE_CLONE)
-        mounts.move_mount_fd(tree, place, name)
-        _settle(tree, mount)
-        os.close(place)
+        mounts.move_mount_fd(tree, mount_point, name)
+        _apply_attributes(tree, mount)
+        os.close(mount_point)
         os.close(tree)
-    _settle(top, mount)
+    _apply_attributes(top, mount)
     os.close(top)
 
 
@@ -209,7 +209,7 @@ def _filesystem(mount: OciMount, root_fd: int) -> int:
     return mounts.open_tree(mounts.AT_FDCWD, "/sys", mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
 
 
-def _made_now(tree: int) -> int:
+def _reclone(tree: int) -> int:
     """Returns a fresh clone of a detached mount, or the mount itself before Linux 6.15.
 
     /proc/PID/mountinfo lists mounts in creation order, which should match the config.
@@ -223,16 +223,16 @@ def _made_now(tree: int) -> int:
 
 
 def mount_all(
-    spec: ContainerSpec, root_fd: int, controllers: list[tuple[str, str]], group: str, ahead: Mapping[int, int]
+    spec: ContainerSpec, root_fd: int, controllers: list[tuple[str, str]], group: str, preopened: Mapping[int, int]
 ) -> None:
-    """Mounts the config's mounts in order. `ahead` is the result of `open_ahead`."""
+    """Mounts the config's mounts in order. `preopened` is the result of `preopen_mounts`."""
     own_cgroups = "cgroup" in spec.new_namespaces or any(kind == "cgroup" for kind, _ in spec.joined_namespaces)
     for position, mount in enumerate(spec.mounts):
         if mount.kind in ("cgroup", "cgroup2"):
             _mount_cgroups(mount, root_fd, controllers, group, own_namespace=own_cgroups)
             continue
-        if position in ahead:
-            tree = _made_now(ahead[position])
+        if position in preopened:
+            tree = _reclone(preopened[position])
             # Match the mounts opened in this namespace, which are slaves of the host's.
             mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_SLAVE, recursive=True, name=mount.target)
         else:
@@ -242,25 +242,25 @@ def mount_all(
 
             copy_up(root_fd, mount.target, tree)
         _attach(tree, mount, root_fd)
-        _settle(tree, mount)
+        _apply_attributes(tree, mount)
         os.close(tree)
 
 
-def _wanted_devices(spec: ContainerSpec) -> dict[str, tuple[Any, ...]]:
+def _all_devices(spec: ContainerSpec) -> dict[str, tuple[Any, ...]]:
     """Returns devices as (path, mode, major, minor, uid, gid), by path."""
-    wanted: dict[str, tuple[Any, ...]] = {
+    devices: dict[str, tuple[Any, ...]] = {
         f"/dev/{name}": (f"/dev/{name}", stat.S_IFCHR | 0o666, major, minor, 0, 0)
         for name, major, minor in default_devices()
     }
-    wanted.update({device[0]: device for device in spec.devices})
-    return wanted
+    devices.update({device[0]: device for device in spec.devices})
+    return devices
 
 
-def make_devices(spec: ContainerSpec, root_fd: int) -> None:
+def create_devices(spec: ContainerSpec, root_fd: int) -> None:
     """Creates the default and configured devices and the standard links (OCI runtime-linux, "Dev symbolic links")."""
-    for path, device in _wanted_devices(spec).items():
+    for path, device in _all_devices(spec).items():
         try:
-            make_device(root_fd, list(device))
+            create_device(root_fd, list(device))
         except SetupFailed as error:
             if not isinstance(error.__cause__, PermissionError):
                 raise
@@ -354,7 +354,7 @@ def change_root(spec: ContainerSpec, root_fd: int, *, pivot: bool) -> None:
     os.close(own)
 
 
-def return_to_mounts(namespace_fd: int) -> int:
+def join_shared_mounts(namespace_fd: int) -> int:
     """Joins a shared mount namespace while keeping the assembled root as a detached tree.
 
     This is for containers without their own mount namespace. Their mounts stay invisible to other processes and
@@ -372,6 +372,6 @@ def return_to_mounts(namespace_fd: int) -> int:
     return tree
 
 
-def make_folder(root_fd: int, path: str) -> None:
+def create_directory(root_fd: int, path: str) -> None:
     """Creates a directory in the rootfs if it does not exist."""
     os.close(mounts.open_target(root_fd, path, directory=True))

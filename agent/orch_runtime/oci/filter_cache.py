@@ -15,15 +15,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_FOLDER = ".seccomp"
+_DIRECTORY = ".seccomp"
 _FLAGS_BYTES, _INSTRUCTION_BYTES = 4, 8
-_MOST = 64
+_MAX_ENTRIES = 64
 
 
 def _key(document: Mapping[str, object]) -> str:
     # marshal is fast, but its format depends on the Python version, so the version is part of the key.
-    given = marshal.dumps((sys.hexversion, document), 2)  # type: ignore[arg-type]  # plain JSON data
-    return blake2b(given, digest_size=32).hexdigest()
+    serialised = marshal.dumps((sys.hexversion, document), 2)  # type: ignore[arg-type]  # plain JSON data
+    return blake2b(serialised, digest_size=32).hexdigest()
 
 
 def _read(path: str) -> tuple[bytes, int] | None:
@@ -38,32 +38,32 @@ def _read(path: str) -> tuple[bytes, int] | None:
     return program, int.from_bytes(data[:_FLAGS_BYTES], "little")
 
 
-def _write(folder: str, name: str, program: bytes, flags: int) -> None:
-    os.makedirs(folder, 0o700, exist_ok=True)
-    kept = os.listdir(folder)
-    for old in kept if len(kept) >= _MOST else ():
-        os.unlink(f"{folder}/{old}")
-    temporary = f"{folder}/{name}.{os.getpid()}"
+def _write(directory: str, name: str, program: bytes, flags: int) -> None:
+    os.makedirs(directory, 0o700, exist_ok=True)
+    entries = os.listdir(directory)
+    for old in entries if len(entries) >= _MAX_ENTRIES else ():
+        os.unlink(f"{directory}/{old}")
+    temporary = f"{directory}/{name}.{os.getpid()}"
     with open(temporary, "wb") as file:
         file.write(flags.to_bytes(_FLAGS_BYTES, "little") + program)
-    os.rename(temporary, f"{folder}/{name}")
+    os.rename(temporary, f"{directory}/{name}")
 
 
-def filter_of(document: Mapping[str, object], root: str) -> tuple[bytes, int]:
+def cached_filter(document: Mapping[str, object], root: str) -> tuple[bytes, int]:
     """Returns the compiled filter for `linux.seccomp`, from the cache in `root` if possible.
 
     Raises:
         InvalidConfig: The filter is invalid.
         SupervisorRefused: libseccomp is not installed.
     """
-    folder, name = f"{root}/{_FOLDER}", _key(document)
-    found = _read(f"{folder}/{name}")
+    directory, name = f"{root}/{_DIRECTORY}", _key(document)
+    found = _read(f"{directory}/{name}")
     if found is None:
         from orch_runtime.config.seccomp import compile_filter  # noqa: PLC0415 -- cache misses only
 
         found = compile_filter(document, may_notify=True)
         try:
-            _write(folder, name, *found)
+            _write(directory, name, *found)
         except OSError:
             return found  # a concurrent eviction or a full disk; caching is optional
     return found

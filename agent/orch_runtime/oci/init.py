@@ -18,7 +18,7 @@ import sys
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_runtime.child import execute, identity
-from orch_runtime.child.steps import join_cgroups, keep_only, loopback_up, set_names, set_sysctls
+from orch_runtime.child.steps import close_all_except, join_cgroups, loopback_up, set_names, set_sysctls
 from orch_runtime.errors import SetupFailed, StartFailed
 from orch_runtime.oci import filesystem, program
 from orch_runtime.oci.config.spec import CLONE_NEWTIME, NAMESPACES, ContainerSpec
@@ -66,7 +66,7 @@ def report(channel: _socket.socket, error: BaseException) -> int:
     return code
 
 
-def failure_of(data: bytes) -> StartFailed:
+def parse_failure(data: bytes) -> StartFailed:
     """Decodes an error report."""
     document = read_json(data[1:].decode())
     return StartFailed(document["message"], document["exit_code"])
@@ -111,7 +111,7 @@ def clone_flags(spec: ContainerSpec) -> int:
 def _close_others(setup: Setup) -> None:
     """Closes descriptors that could give the container access to the host or to other containers."""
     keep = {setup.channel.fileno(), setup.listener.fileno(), *setup.preserved, *setup.binds.values()}
-    keep_only(*keep, *(fd for fd in (setup.console, setup.shared_mounts) if fd >= 0))
+    close_all_except(*keep, *(fd for fd in (setup.console, setup.shared_mounts) if fd >= 0))
 
 
 def run_intermediate(setup: Setup, join: list[str]) -> None:
@@ -136,9 +136,9 @@ def run_intermediate(setup: Setup, join: list[str]) -> None:
         os._exit(code)
 
 
-def _expect(channel: _socket.socket, word: bytes) -> bytes:
+def _expect(channel: _socket.socket, message: bytes) -> bytes:
     data = channel.recv(65536)
-    if not data.startswith(word):
+    if not data.startswith(message):
         os._exit(1)
     return data[1:]
 
@@ -161,11 +161,11 @@ def _open_terminal(setup: Setup) -> list[int]:
     master, slave = terminal.open_terminal(process.rows, process.columns)
     terminal.mount_console(slave)
     terminal.take_control(slave, process.plan["user"]["uid"])
-    terminal.hand_over(setup.console, master)
+    terminal.send_master(setup.console, master)
     return [slave, slave, slave]
 
 
-def give_streams(uid: int, gid: int) -> None:
+def chown_streams(uid: int, gid: int) -> None:
     """Makes the user the owner of standard streams that are pipes or sockets, so that /dev/stdout can be opened."""
     for fd in range(3):
         mode = os.fstat(fd).st_mode
@@ -202,7 +202,7 @@ def run_container(setup: Setup) -> None:
             execute.set_standard_descriptors(standard, spec.process.plan["user"]["uid"], 0)
         else:
             execute.replace_host_null()
-        _become_program(setup, state, attributes_fd)
+        _start_program(setup, state, attributes_fd)
     except BaseException as error:
         code = report(channel, error)
     finally:
@@ -231,7 +231,7 @@ def _prepare_files(setup: Setup, state: bytes) -> None:
     sysctl_fd = mounts.open_proc("sys") if spec.sysctls else -1
     root_fd = filesystem.enter_rootfs(spec)
     filesystem.mount_all(spec, root_fd, list(setup.cgroup_mounts), setup.cgroup_path, setup.binds)
-    filesystem.make_devices(spec, root_fd)
+    filesystem.create_devices(spec, root_fd)
     _run_hooks(spec, state, "createContainer")
     if sysctl_fd >= 0:
         set_sysctls(sysctl_fd, [list(entry) for entry in spec.sysctls])
@@ -239,17 +239,17 @@ def _prepare_files(setup: Setup, state: bytes) -> None:
     filesystem.restrict(spec, root_fd)
     if spec.rootfs_readonly:
         # Create the working directory before the root becomes read-only.
-        filesystem.make_folder(root_fd, spec.process.plan["cwd"])
+        filesystem.create_directory(root_fd, spec.process.plan["cwd"])
     _load_modules(setup)
     filesystem.change_root(spec, root_fd, pivot=setup.pivot)
     os.close(root_fd)
     if setup.shared_mounts >= 0:
-        tree = filesystem.return_to_mounts(setup.shared_mounts)
+        tree = filesystem.join_shared_mounts(setup.shared_mounts)
         setup.channel.sendmsg([TREE], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, tree.to_bytes(4, sys.byteorder))])
         os.close(tree)
 
 
-def _become_program(setup: Setup, state: bytes, attributes_fd: int) -> None:
+def _start_program(setup: Setup, state: bytes, attributes_fd: int) -> None:
     process = setup.spec.process
     plan = process.plan
     user = plan["user"]
@@ -257,14 +257,14 @@ def _become_program(setup: Setup, state: bytes, attributes_fd: int) -> None:
     env = execute.environment(plan["env"], home)
     if "LISTEN_FDS" in os.environ:
         env.update(LISTEN_FDS=os.environ["LISTEN_FDS"], LISTEN_PID="1")
-    program.enter_working_directory(plan["cwd"], make=True)
+    program.enter_working_directory(plan["cwd"], create=True)
     path = program.find_program(plan["args"], env)
     program.set_rlimits(plan["rlimits"])
     if setup.spec.memory_policy is not None:
         from orch_runtime.oci.config.scheduling import set_memory_policy  # noqa: PLC0415 -- see _load_modules
 
         set_memory_policy(setup.spec.memory_policy)
-    give_streams(user["uid"], user["gid"])
+    chown_streams(user["uid"], user["gid"])
     setup.channel.send(READY)
     accepted, _ = setup.listener._accept()  # type: ignore[attr-defined]  # noqa: SLF001 -- as socket.accept does
     connection = _socket.socket(fileno=accepted)
@@ -273,7 +273,7 @@ def _become_program(setup: Setup, state: bytes, attributes_fd: int) -> None:
         _run_hooks(setup.spec, state, "startContainer")
         execute.reset_signals()
         program.keep_preserved(setup.preserved)
-        program.become(process, attributes_fd, setup.seccomp, setup.last_capability, connection)
+        program.confine(process, attributes_fd, setup.seccomp, setup.last_capability, connection)
         program.execute_program(path, plan["args"], env)
     except BaseException as error:
         os._exit(report(connection, error))

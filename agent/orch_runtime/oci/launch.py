@@ -15,7 +15,7 @@ from orch_runtime.child.steps import join_cgroups
 from orch_runtime.errors import InvalidConfig, RuntimeFailure, StartFailed
 from orch_runtime.oci import filesystem, init
 from orch_runtime.oci.cgroup import ContainerCgroup
-from orch_runtime.oci.config.process import no_effect
+from orch_runtime.oci.config.process import unknown_key_warnings
 from orch_runtime.oci.config.spec import ContainerSpec, read_spec
 from orch_runtime.oci.program import drop_missing_capabilities
 from orch_runtime.oci.state import CONFIG_FILE, START_SOCKET, ContainerRecord, StateDirectory, oci_state, process_state
@@ -57,7 +57,7 @@ def read_config(path: str) -> tuple[dict[str, Any], str]:
         with open(path, encoding="utf-8") as file:
             text = file.read(_MAX_CONFIG_BYTES + 1)
     except OSError as error:
-        raise InvalidConfig(path, f"{error.strerror}: --bundle must name a folder with config.json") from error
+        raise InvalidConfig(path, f"{error.strerror}: --bundle must name a directory with config.json") from error
     except ValueError as error:
         raise InvalidConfig(path, f"is not UTF-8: {error}") from error
     if len(text) > _MAX_CONFIG_BYTES:
@@ -113,12 +113,12 @@ def _user_name(uid: int) -> str:
         return str(uid)  # the UID has no passwd entry
 
 
-def _listen(folder: str) -> _socket.socket:
-    folder_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+def _listen(directory: str) -> _socket.socket:
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-    listener.bind(f"/proc/self/fd/{folder_fd}/{START_SOCKET}")
+    listener.bind(f"/proc/self/fd/{directory_fd}/{START_SOCKET}")
     listener.listen(1)
-    os.close(folder_fd)
+    os.close(directory_fd)
     return listener
 
 
@@ -156,13 +156,13 @@ def receive(channel: _socket.socket) -> bytes:
     except OSError:
         data = b""
     if data.startswith(init.FAILED):
-        raise init.failure_of(data)
+        raise init.parse_failure(data)
     if not data:
         raise StartFailed("the container's init process was killed during set-up", 1)
     return data
 
 
-def end_child(pid: int) -> None:
+def kill_child(pid: int) -> None:
     """Kills and reaps a child process."""
     try:
         os.kill(pid, 9)
@@ -184,17 +184,17 @@ class Launcher:
 
             self.spec = replace(self.spec, uid_maps=default_maps("uid_map"), gid_maps=default_maps("gid_map"))
         if not os.path.isdir(self.spec.rootfs):
-            raise InvalidConfig("root.path", f"{self.spec.rootfs} is not a folder")
+            raise InvalidConfig("root.path", f"{self.spec.rootfs} is not a directory")
         if self.spec.process.terminal and request.console < 0:
             raise InvalidConfig("process.terminal", "needs --console-socket, or `run` in the foreground")
         if not self.spec.process.terminal and request.console >= 0:
             raise InvalidConfig("--console-socket", "requires process.terminal")
         self._seccomp = None
         if self.spec.seccomp is not None:
-            from orch_runtime.oci.filter_cache import filter_of  # noqa: PLC0415 -- not every container has a filter
+            from orch_runtime.oci.filter_cache import cached_filter  # noqa: PLC0415 -- not every container has a filter
 
-            self._seccomp = filter_of(self.spec.seccomp, store.root)
-        self.warnings = no_effect(self.spec.unknown_keys)
+            self._seccomp = cached_filter(self.spec.seccomp, store.root)
+        self.warnings = unknown_key_warnings(self.spec.unknown_keys)
         self._cgroup: ContainerCgroup | None = None
         kinds = self.spec.new_namespaces | {kind for kind, _ in self.spec.joined_namespaces}
         if "user" not in kinds:
@@ -240,18 +240,20 @@ class Launcher:
         Raises:
             RuntimeFailure, KernelError: Creation failed and was rolled back.
         """
-        folder = self._store.make(self._request.id)
+        directory = self._store.create(self._request.id)
         try:
-            descriptor = os.open(f"{folder}/{CONFIG_FILE}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(
+                f"{directory}/{CONFIG_FILE}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600
+            )
             with open(descriptor, "w", encoding="utf-8") as file:
                 file.write(self._config_text)
             if self._request.notify:
                 from orch_runtime.oci.notify import with_notification  # noqa: PLC0415 -- rarely needed
 
-                self.spec = with_notification(self.spec, folder, self._request.notify)
+                self.spec = with_notification(self.spec, directory, self._request.notify)
             self._cgroup = self._open_cgroup()
             self.warnings += self._cgroup.apply(self.spec.resources, new=True)
-            record = self._launch(folder, self._cgroup)
+            record = self._launch(directory, self._cgroup)
             self._store.save(record)
             write_pid_file(self._request.pid_file, record.pid)
         except BaseException:
@@ -261,7 +263,7 @@ class Launcher:
 
     def _undo(self) -> None:
         if self.pid:
-            end_child(self.pid)
+            kill_child(self.pid)
         if self._cgroup is not None:
             try:
                 self._cgroup.kill()
@@ -281,13 +283,13 @@ class Launcher:
         """Forks the container's init process, which waits until its ID maps are written. Returns its PID."""
         spec = self.spec
         if spec.joined_namespaces or "time" in spec.new_namespaces:
-            middle = os.fork()
-            if middle == 0:
+            intermediate = os.fork()
+            if intermediate == 0:
                 init.run_intermediate(setup, cgroup.join_paths())
             try:
                 return int(receive(setup.ours))
             finally:
-                os.waitpid(middle, 0)
+                os.waitpid(intermediate, 0)
         pid, _ = kernel.clone3(init.clone_flags(spec))
         if pid == 0:
             init.run_container(setup)
@@ -295,14 +297,14 @@ class Launcher:
         join_cgroups(cgroup.join_paths(), pid)
         return pid
 
-    def _launch(self, folder: str, cgroup: ContainerCgroup) -> ContainerRecord:
+    def _launch(self, directory: str, cgroup: ContainerCgroup) -> ContainerRecord:
         if os.geteuid() == 0:
             # Do this before the container can see us, because our /proc/PID exposes the host.
             kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         ours.settimeout(_SETUP_TIMEOUT_S)
-        listener = _listen(folder)
-        ahead = filesystem.open_ahead(self.spec)
+        listener = _listen(directory)
+        preopened = filesystem.preopen_mounts(self.spec)
         setup = init.Setup(
             spec=self.spec,
             ours=ours,
@@ -315,13 +317,13 @@ class Launcher:
             last_capability=last_capability(),
             pivot=self._request.pivot,
             seccomp=self._seccomp,
-            binds=ahead,
+            binds=preopened,
             shared_mounts=_open_shared_mounts(self.spec),
         )
         self.pid = self._clone(setup, cgroup)
         theirs.close()
         listener.close()
-        for tree in ahead.values():
+        for tree in preopened.values():
             os.close(tree)
         if "user" in self.spec.new_namespaces:
             from orch_runtime.id_maps import write_maps  # noqa: PLC0415 -- user namespaces only

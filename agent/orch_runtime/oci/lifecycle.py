@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from orch_runtime.oci.config.spec import Hook
 
 _START_TIMEOUT_S = 300.0
-_END_TIMEOUT_S = 10.0
+_EXIT_TIMEOUT_S = 10.0
 _FAILED = b"E"  # duplicates oci.init.FAILED to avoid importing that module
 
 
-def hooks_of(store: StateDirectory, record: ContainerRecord, stage: str) -> tuple[Hook, ...]:
+def load_hooks(store: StateDirectory, record: ContainerRecord, stage: str) -> tuple[Hook, ...]:
     """Returns an existing container's hooks for a stage."""
     try:
         config = store.config(record.id)
@@ -35,11 +35,11 @@ def hooks_of(store: StateDirectory, record: ContainerRecord, stage: str) -> tupl
         return ()
 
 
-def _hand_on_listener(store: StateDirectory, record: ContainerRecord, rights: Sequence[tuple[int, int, bytes]]) -> None:
-    from orch_runtime.oci.seccomp_notify import hand_on  # noqa: PLC0415 -- rarely needed
+def _send_listener(store: StateDirectory, record: ContainerRecord, rights: Sequence[tuple[int, int, bytes]]) -> None:
+    from orch_runtime.oci.seccomp_notify import send_listener  # noqa: PLC0415 -- rarely needed
 
     try:
-        hand_on(rights, store.config(record.id)["linux"]["seccomp"], record, record.pid)
+        send_listener(rights, store.config(record.id)["linux"]["seccomp"], record, record.pid)
     except StartFailed:
         send_signal(record, 9)
         raise
@@ -47,38 +47,38 @@ def _hand_on_listener(store: StateDirectory, record: ContainerRecord, rights: Se
 
 def _await_program(store: StateDirectory, record: ContainerRecord) -> None:
     """Signals the container to start and waits until it has executed its program."""
-    folder = store.folder(record.id)
+    directory = store.directory(record.id)
     claimed = f"{START_SOCKET}.claimed"
     try:
         # The rename is atomic, so only one of several concurrent starts succeeds.
-        os.rename(f"{folder}/{START_SOCKET}", f"{folder}/{claimed}")
+        os.rename(f"{directory}/{START_SOCKET}", f"{directory}/{claimed}")
     except FileNotFoundError as error:
         raise WrongState(f"cannot start container {record.id}: it is already starting") from error
-    folder_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
     connection.settimeout(_START_TIMEOUT_S)
     try:
-        connection.connect(f"/proc/self/fd/{folder_fd}/{claimed}")
-        os.unlink(claimed, dir_fd=folder_fd)
+        connection.connect(f"/proc/self/fd/{directory_fd}/{claimed}")
+        os.unlink(claimed, dir_fd=directory_fd)
         data, rights, _, _ = connection.recvmsg(65536, _socket.CMSG_SPACE(4), _socket.MSG_CMSG_CLOEXEC)
         if rights:
-            _hand_on_listener(store, record, rights)
+            _send_listener(store, record, rights)
             data = connection.recv(65536)
     except ConnectionResetError:
         data = b""
     finally:
         connection.close()
-        os.close(folder_fd)
+        os.close(directory_fd)
     if data.startswith(_FAILED):
         document = read_json(data[1:].decode())
         raise StartFailed(document["message"], document["exit_code"])
 
 
-def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool = True) -> list[str]:
+def start(store: StateDirectory, record: ContainerRecord, *, wait_for_ready: bool = True) -> list[str]:
     """Starts a created container and returns any warnings.
 
     If the container has a NOTIFY_SOCKET, its readiness message is forwarded. That happens in a background process
-    unless `wait_for_word` is set.
+    unless `wait_for_ready` is set.
 
     Raises:
         WrongState: The container is not in the `created` state.
@@ -93,13 +93,13 @@ def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool
     if host_socket:
         from orch_runtime.oci import notify  # noqa: PLC0415 -- rarely needed
 
-        listener = notify.listen(store.folder(record.id))
+        listener = notify.listen(store.directory(record.id))
     _await_program(store, record)
-    if listener is not None and (wait_for_word or os.fork() == 0):
-        notify.pass_on(listener, record, host_socket)
-        if not wait_for_word:
+    if listener is not None and (wait_for_ready or os.fork() == 0):
+        notify.forward_readiness(listener, record, host_socket)
+        if not wait_for_ready:
             os._exit(0)
-    hooks = hooks_of(store, record, "poststart")
+    hooks = load_hooks(store, record, "poststart")
     if not hooks:
         return []
     from orch_runtime.oci.hooks import run_hooks  # noqa: PLC0415 -- few containers have hooks
@@ -113,8 +113,8 @@ def start(store: StateDirectory, record: ContainerRecord, *, wait_for_word: bool
     return []
 
 
-def _wait_for_end(store: StateDirectory, record: ContainerRecord) -> None:
-    deadline = time.monotonic() + _END_TIMEOUT_S
+def _wait_for_exit(store: StateDirectory, record: ContainerRecord) -> None:
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
     pause = 0.001
     while store.status(record) != "stopped":
         if time.monotonic() > deadline:
@@ -137,13 +137,13 @@ def delete(store: StateDirectory, record: ContainerRecord, *, force: bool) -> li
         send_signal(record, 9)
         if cgroup.frozen():
             cgroup.freeze(frozen=False)
-        cgroup.thaw_elsewhere(record.pid)
+        cgroup.thaw_process(record.pid)
     # Without its own PID namespace, the container's other processes outlive its init process.
     if cgroup.processes():
         cgroup.kill()
-    _wait_for_end(store, record)
+    _wait_for_exit(store, record)
     cgroup.remove()
-    hooks = hooks_of(store, record, "poststop")
+    hooks = load_hooks(store, record, "poststop")
     store.remove(record.id)
     if not hooks:
         return []

@@ -13,7 +13,7 @@ import select
 import sys
 
 from orch_kernel.descriptors import pidfd_open
-from orch_runtime.child.steps import keep_only
+from orch_runtime.child.steps import close_all_except
 from orch_runtime.errors import StartFailed
 
 
@@ -46,7 +46,7 @@ def _detach_and_wait(tree: int, pid: int) -> None:
     code = 1
     try:
         pidfd = pidfd_open(pid)
-        keep_only(tree, pidfd)
+        close_all_except(tree, pidfd)
         os.closerange(0, 3)  # engines read the runtime's output until it ends
         os.chdir("/")
         os.setsid()

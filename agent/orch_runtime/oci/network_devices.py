@@ -52,43 +52,45 @@ class _Route:
     def close(self) -> None:
         self._socket.close()
 
-    def ask(self, kind: int, flags: int, body: bytes, what: str) -> list[tuple[int, bytes]]:
+    def request(self, kind: int, flags: int, body: bytes, what: str) -> list[tuple[int, bytes]]:
         """Sends a request and returns the (type, body) of each response message."""
         self._socket.send(struct.pack("=IHHII", 16 + len(body), kind, flags | _REQUEST, 1, 0) + body)
         found: list[tuple[int, bytes]] = []
         while True:
             data = self._socket.recv(_RECEIVE_BYTES)
             while len(data) >= 16:
-                length, answer, _, _, _ = struct.unpack_from("=IHHII", data)
-                if answer == _ERROR:
+                length, message_type, _, _, _ = struct.unpack_from("=IHHII", data)
+                if message_type == _ERROR:
                     number = -struct.unpack_from("=i", data, 16)[0]
                     if number:
                         raise KernelError(what, number)
                     return found
-                if answer == _DONE:
+                if message_type == _DONE:
                     return found
-                found.append((answer, data[16:length]))
+                found.append((message_type, data[16:length]))
                 data = data[(length + 3) & ~3 :]
 
 
 def _index(route: _Route, name: str) -> int:
     body = struct.pack("=BxHiII", 0, 0, 0, 0, 0) + _attribute(_IFLA_IFNAME, name.encode() + b"\0")
-    answers = route.ask(_GETLINK, _ACK, body, f"linux.netDevices: find {name}")
-    if not answers:
+    responses = route.request(_GETLINK, _ACK, body, f"linux.netDevices: find {name}")
+    if not responses:
         raise KernelError(f"linux.netDevices: find {name}", errno.ENODEV)
-    return int(struct.unpack_from("=i", answers[0][1], 4)[0])
+    return int(struct.unpack_from("=i", responses[0][1], 4)[0])
 
 
 def _addresses(route: _Route, index: int) -> list[bytes]:
     """Returns a device's permanent global addresses as request bodies without the interface index."""
     found = []
-    for _, body in route.ask(_GETADDR, _DUMP, struct.pack("=BBBBi", 0, 0, 0, 0, 0), "linux.netDevices: read addresses"):
+    for _, body in route.request(
+        _GETADDR, _DUMP, struct.pack("=BBBBi", 0, 0, 0, 0, 0), "linux.netDevices: read addresses"
+    ):
         _, _, flags, scope, owner = struct.unpack_from("=BBBBi", body)
         attributes = list(_attributes(body[8:]))
         flags = next((struct.unpack("=I", value)[0] for kind, value in attributes if kind == _IFA_FLAGS), flags)
         if owner == index and scope == _GLOBAL and flags & _PERMANENT:
-            kept = (_attribute(kind, value) for kind, value in attributes if kind not in (_IFA_CACHEINFO, 3))
-            found.append(body[:4] + b"".join(kept))
+            copied = (_attribute(kind, value) for kind, value in attributes if kind not in (_IFA_CACHEINFO, 3))
+            found.append(body[:4] + b"".join(copied))
     return found
 
 
@@ -104,31 +106,33 @@ def move_devices(devices: Sequence[tuple[str, str]], pid: int) -> None:
         return
     own = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     theirs = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-    here = _Route()
+    host = _Route()
     moved = []
     try:
         for name, inside in devices:
-            index = _index(here, name)
-            addresses = _addresses(here, index)
+            index = _index(host, name)
+            addresses = _addresses(host, index)
             attributes = _attribute(_IFLA_NET_NS_FD, struct.pack("=I", theirs))
             attributes += _attribute(_IFLA_IFNAME, inside.encode() + b"\0")
             # A device cannot be renamed while it is up.
-            here.ask(_NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, 0, _IFF_UP), f"set {name} down")
-            here.ask(
+            host.request(_NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, 0, _IFF_UP), f"set {name} down")
+            host.request(
                 _NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, 0, 0) + attributes, f"linux.netDevices: move {name}"
             )
             moved.append((inside, addresses))
         kernel.setns(theirs, kernel.CLONE_NEWNET, "the container's network namespace")
-        there = _Route()
+        container = _Route()
         for inside, addresses in moved:
-            index = _index(there, inside)
+            index = _index(container, inside)
             for body in addresses:
                 request = body[:4] + struct.pack("=i", index) + body[4:]
-                there.ask(_NEWADDR, _ACK | _REPLACE | _CREATE, request, f"linux.netDevices: address of {inside}")
-            there.ask(_NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, _IFF_UP, _IFF_UP), f"set {inside} up")
-        there.close()
+                container.request(
+                    _NEWADDR, _ACK | _REPLACE | _CREATE, request, f"linux.netDevices: address of {inside}"
+                )
+            container.request(_NEWLINK, _ACK, struct.pack("=BxHiII", 0, 0, index, _IFF_UP, _IFF_UP), f"set {inside} up")
+        container.close()
     finally:
         kernel.setns(own, kernel.CLONE_NEWNET, "the runtime's network namespace")
-        here.close()
+        host.close()
         os.close(own)
         os.close(theirs)

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from orch_runtime.oci.config.spec import ContainerSpec
     from orch_runtime.oci.state import ContainerRecord
 
-FOLDER = "notify"
+DIRECTORY = "notify"
 _SOCKET = "notify"
 _READY = b"READY=1"
 
 
-def with_notification(spec: ContainerSpec, state_folder: str, host_socket: str) -> ContainerSpec:
+def with_notification(spec: ContainerSpec, state_directory: str, host_socket: str) -> ContainerSpec:
     """Creates the notification directory and returns the spec with its mount and NOTIFY_SOCKET added."""
-    source = f"{state_folder}/{FOLDER}"
+    source = f"{state_directory}/{DIRECTORY}"
     os.mkdir(source, 0o755)
     os.chmod(source, 0o755)  # noqa: S103 -- the program may run as any user
     # An abstract socket has no path to reuse.
@@ -41,19 +41,19 @@ def with_notification(spec: ContainerSpec, state_folder: str, host_socket: str) 
     )  # fmt: skip
 
 
-def listen(state_folder: str) -> _socket.socket | None:
+def listen(state_directory: str) -> _socket.socket | None:
     """Binds the container's notification socket. Returns None if it was created without one."""
-    if not os.path.isdir(f"{state_folder}/{FOLDER}"):
+    if not os.path.isdir(f"{state_directory}/{DIRECTORY}"):
         return None
-    folder_fd = os.open(f"{state_folder}/{FOLDER}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(f"{state_directory}/{DIRECTORY}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
-    listener.bind(f"/proc/self/fd/{folder_fd}/{_SOCKET}")
-    os.chmod(f"/proc/self/fd/{folder_fd}/{_SOCKET}", 0o777)  # noqa: S103 -- the program may run as any user
-    os.close(folder_fd)
+    listener.bind(f"/proc/self/fd/{directory_fd}/{_SOCKET}")
+    os.chmod(f"/proc/self/fd/{directory_fd}/{_SOCKET}", 0o777)  # noqa: S103 -- the program may run as any user
+    os.close(directory_fd)
     return listener
 
 
-def pass_on(listener: _socket.socket, record: ContainerRecord, host_socket: str) -> None:
+def forward_readiness(listener: _socket.socket, record: ContainerRecord, host_socket: str) -> None:
     """Waits until the container reports readiness or exits, and forwards readiness to the host."""
     try:
         pidfd = pidfd_open(record.pid)
@@ -69,8 +69,8 @@ def pass_on(listener: _socket.socket, record: ContainerRecord, host_socket: str)
     address = f"\0{host_socket[1:]}" if host_socket.startswith("@") else host_socket
     host = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
     try:
-        for word in (_READY, b"MAINPID=%d" % record.pid):
-            host.sendto(word, address)
+        for message in (_READY, b"MAINPID=%d" % record.pid):
+            host.sendto(message, address)
     except OSError:
         return  # the service manager is no longer listening
     finally:

@@ -11,7 +11,7 @@ import struct
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_runtime.child import execute, identity
-from orch_runtime.child.steps import load_no_more_modules
+from orch_runtime.child.steps import disable_imports
 from orch_runtime.errors import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 
 TYPE_CHECKING = False
@@ -31,7 +31,7 @@ def load_modules(spec: ProcessSpec, console_fd: int, seccomp: Filter | None) -> 
         __import__("orch_kernel.seccomp")
     if spec.io_priority is not None or spec.scheduler is not None:
         __import__("orch_runtime.oci.config.scheduling")
-    load_no_more_modules()
+    disable_imports()
 
 
 def set_rlimits(rlimits: list[list[int]]) -> None:
@@ -59,7 +59,7 @@ def find_program(args: list[str], env: dict[str, str]) -> str:
     """
     name = args[0]
     path = env.get("PATH", execute.DEFAULT_PATH)
-    candidates = [name] if "/" in name else [f"{folder or '.'}/{name}" for folder in path.split(":")]
+    candidates = [name] if "/" in name else [f"{directory or '.'}/{name}" for directory in path.split(":")]
     refused = ""
     for candidate in candidates:
         try:
@@ -100,9 +100,9 @@ def _write_label(attributes_fd: int, files: tuple[str, ...], value: str, what: s
     raise SetupFailed(f"{what}: this kernel has no such security module")
 
 
-def enter_working_directory(path: str, *, make: bool) -> None:
+def enter_working_directory(path: str, *, create: bool) -> None:
     """Changes the working directory and verifies that a leaked descriptor did not lead outside the root."""
-    execute.enter_working_directory(path, make=make)
+    execute.enter_working_directory(path, create=create)
     try:
         inside = os.getcwd().startswith("/") and not os.getcwd().startswith("(unreachable)")
     except OSError:
@@ -141,7 +141,7 @@ def set_scheduling(spec: ProcessSpec) -> None:
         scheduling.set_scheduler(spec.scheduler)
 
 
-def become(
+def confine(
     spec: ProcessSpec, attributes_fd: int, seccomp: Filter | None, last_capability: int, channel: _socket.socket
 ) -> None:
     """Applies security labels, the user, capabilities and the seccomp filter.
@@ -162,7 +162,7 @@ def become(
         _load(seccomp, channel)
     user = plan["user"]
     try:
-        identity.become(plan, user["uid"], user["gid"], user["additional_gids"], last_capability)
+        identity.confine(plan, user["uid"], user["gid"], user["additional_gids"], last_capability)
     except OSError as error:
         raise SetupFailed(
             f"process.user {user['uid']}:{user['gid']}: {error.strerror}; check that these IDs are mapped"

@@ -13,7 +13,7 @@ import sys
 from orch_kernel import mounts
 
 _OWN = "/proc/self/exe"
-_BEGIN_AGAIN = "import sys; sys.path.insert(0, sys.argv.pop(1)); from orch_runtime.command import run; run()"
+_REEXEC_SCRIPT = "import sys; sys.path.insert(0, sys.argv.pop(1)); from orch_runtime.command import run; run()"
 
 
 def run_from_readonly_mount(arguments: list[str]) -> None:
@@ -26,7 +26,7 @@ def run_from_readonly_mount(arguments: list[str]) -> None:
         return
     tree = mounts.open_tree(mounts.AT_FDCWD, _OWN, mounts.OPEN_TREE_CLONE)
     mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY, name=_OWN)
-    package_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    package_directory = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     # Skip `site`, which is slow. The runtime needs no third-party packages.
-    words = [sys.executable, "-I", "-S", "-c", _BEGIN_AGAIN, package_folder, *arguments]
-    os.execve(f"/proc/self/fd/{tree}", words, os.environ)
+    argv = [sys.executable, "-I", "-S", "-c", _REEXEC_SCRIPT, package_directory, *arguments]
+    os.execve(f"/proc/self/fd/{tree}", argv, os.environ)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 10.0
 
 
-def hand_on(
+def send_listener(
     rights: Sequence[tuple[int, int, bytes]], seccomp: Mapping[str, Any], record: ContainerRecord, pid: int
 ) -> None:
     """Sends the notification descriptor and the container's state to the seccomp agent.

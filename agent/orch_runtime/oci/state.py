@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 START_SOCKET = "start.sock"
 STATE_FILE = "state.json"
 CONFIG_FILE = "config.json"
-_ENDED = ("", "Z", "X")  # states of /proc/PID/stat
+_EXITED_STATES = ("", "Z", "X")  # states of /proc/PID/stat
 
 
 @value
@@ -61,7 +61,7 @@ def open_process(record: ContainerRecord) -> int:
         return -1
     # Check after opening the pidfd, so that PID reuse cannot go unnoticed.
     letter, start_time = process_state(record.pid)
-    if letter in _ENDED or start_time != record.start_time:
+    if letter in _EXITED_STATES or start_time != record.start_time:
         os.close(pidfd)
         return -1
     return pidfd
@@ -86,33 +86,33 @@ class StateDirectory:
     def __init__(self, root: str) -> None:
         self.root = root
 
-    def folder(self, container_id: str) -> str:
-        """Returns the container's folder; it need not exist."""
+    def directory(self, container_id: str) -> str:
+        """Returns the container's directory; it need not exist."""
         return f"{self.root}/{check_id(container_id)}"
 
-    def make(self, container_id: str) -> str:
+    def create(self, container_id: str) -> str:
         """Creates the container's directory.
 
         Raises:
             ContainerExists: The ID is in use.
         """
-        folder = self.folder(container_id)
+        directory = self.directory(container_id)
         try:
             os.makedirs(self.root, 0o700, exist_ok=True)
-            os.mkdir(folder, 0o700)  # a config may hold secrets
+            os.mkdir(directory, 0o700)  # a config may hold secrets
         except FileExistsError as error:
             raise ContainerExists(f"container {container_id} exists; delete it or use a different ID") from error
         except OSError as error:
-            raise KernelError("mkdir", error.errno or 0, folder) from error
-        return folder
+            raise KernelError("mkdir", error.errno or 0, directory) from error
+        return directory
 
     def save(self, record: ContainerRecord) -> None:
         """Writes the state file atomically, which commits the container."""
-        folder = self.folder(record.id)
-        temporary = f"{folder}/{STATE_FILE}.new"
+        directory = self.directory(record.id)
+        temporary = f"{directory}/{STATE_FILE}.new"
         with open(temporary, "w", encoding="utf-8") as file:
             file.write(write_json({**vars(record), "annotations": dict(record.annotations)}))
-        os.rename(temporary, f"{folder}/{STATE_FILE}")
+        os.rename(temporary, f"{directory}/{STATE_FILE}")
 
     def load(self, container_id: str) -> ContainerRecord:
         """Reads the state file.
@@ -121,29 +121,29 @@ class StateDirectory:
             ContainerNotFound: there is no such container.
         """
         try:
-            with open(f"{self.folder(container_id)}/{STATE_FILE}", encoding="utf-8") as file:
+            with open(f"{self.directory(container_id)}/{STATE_FILE}", encoding="utf-8") as file:
                 return ContainerRecord(**read_json(file.read()))
         except (OSError, InvalidConfig) as error:
             raise ContainerNotFound(f"container {container_id} does not exist in {self.root}") from error
 
     def config(self, container_id: str) -> dict[str, Any]:
         """Returns the config from which the container was created."""
-        with open(f"{self.folder(container_id)}/{CONFIG_FILE}", encoding="utf-8") as file:
+        with open(f"{self.directory(container_id)}/{CONFIG_FILE}", encoding="utf-8") as file:
             document: dict[str, Any] = read_json(file.read())
         return document
 
     def remove(self, container_id: str) -> None:
-        """Removes the container's folder."""
-        folder = self.folder(container_id)
+        """Removes the container's directory."""
+        directory = self.directory(container_id)
         try:
-            for entry in os.scandir(folder):
+            for entry in os.scandir(directory):
                 if entry.is_dir(follow_symlinks=False):
                     for name in os.listdir(entry.path):
                         os.unlink(f"{entry.path}/{name}")
                     os.rmdir(entry.path)
                 else:
                     os.unlink(entry.path)
-            os.rmdir(folder)
+            os.rmdir(directory)
         except FileNotFoundError:
             return
 
@@ -160,9 +160,9 @@ class StateDirectory:
     def status(self, record: ContainerRecord) -> str:
         """Returns `created`, `running` or `stopped`. Only the cgroup shows whether the container is paused."""
         letter, start_time = process_state(record.pid)
-        if letter in _ENDED or start_time != record.start_time:
+        if letter in _EXITED_STATES or start_time != record.start_time:
             return "stopped"
-        return "created" if os.path.exists(f"{self.folder(record.id)}/{START_SOCKET}") else "running"
+        return "created" if os.path.exists(f"{self.directory(record.id)}/{START_SOCKET}") else "running"
 
 
 def oci_state(record: ContainerRecord, status: str) -> dict[str, Any]:

@@ -13,13 +13,13 @@ import time
 
 from orch_kernel import KernelError, process
 from orch_kernel.buffers import enlarge_buffers
-from orch_kernel.fdstore import received
+from orch_kernel.fdstore import unpack_descriptors
 from orch_runtime.child import container as container_child
 from orch_runtime.keeper import start_time
 from orch_runtime.log import WARNING, log
-from orch_runtime.supervisor.demand import StartRate
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.pool_size import StartRate
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Child:
         self.prepared = False
         self.ready = False
         self.executing = False
-        self.ended = False
+        self.closed = False
         self.warnings: list[str] = []
         self.failure: tuple[int, str] | None = None
         # The master side of the terminal that the child created.
@@ -66,7 +66,7 @@ class Child:
 
     def read(self) -> None:
         """Processes the child's pending messages."""
-        while not self.ended:
+        while not self.closed:
             try:
                 message, ancillary, _, _ = self.channel.recvmsg(8192, 32, _RECEIVE_FLAGS)
             except BlockingIOError:
@@ -77,10 +77,10 @@ class Child:
             except OSError:
                 message, ancillary = b"", []
             if ancillary:
-                self.terminal = received(ancillary)[0]
+                self.terminal = unpack_descriptors(ancillary)[0]
             kind = message[:1]
             if not message:
-                self.ended = True
+                self.closed = True
             elif kind == container_child.PREPARED:
                 self.prepared = True
             elif kind == container_child.READY:
@@ -100,7 +100,7 @@ class ChildPool:
         self._loop = loop
         self._cgroups = cgroups
         self._base = base
-        self._demand = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        self._start_rate = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         self._is_closed = False
         self._host_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
         with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
@@ -113,7 +113,7 @@ class ChildPool:
         self._device_rules: list[str] = []
         self._failures = 0
         self._paused_until = 0.0
-        self._looks_at = float("inf")
+        self._refill_at = float("inf")
         self.hits = 0
         self.misses = 0
 
@@ -128,7 +128,7 @@ class ChildPool:
         try:
             return self._fork(cgroup, stages, stage_key, netns=netns, shared=shared)
         except BaseException:
-            self.remove_group(cgroup)
+            self.remove_cgroup(cgroup)
             raise
 
     def _fork(
@@ -167,14 +167,14 @@ class ChildPool:
 
     def _on_ready(self, child: Child) -> None:
         child.read()
-        if child.ended:
+        if child.closed:
             self._loop.forget(child.channel.fileno())
         if child.on_change is not None:
             child.on_change()
         elif child.prepared and child in self._idle:
             self._failures = 0
             self._set_devices(child)
-        if child.on_change is None and child.ended and child in self._idle:
+        if child.on_change is None and child.closed and child in self._idle:
             self._idle.remove(child)
             self._failures += 1
             message = child.failure[1] if child.failure else "it was killed"
@@ -199,14 +199,14 @@ class ChildPool:
         """Returns a pooled child that matches the plan, or forks a new one."""
         if plan.get("shared"):
             return self.spawn(plan["stage"], plan["stage_key"], netns=plan["network"] == "new", shared=plan["shared"])
-        self._demand.asked(time.monotonic())
+        self._start_rate.record_start(time.monotonic())
         self._stages, self._stage_key = plan["stage"], plan["stage_key"]
         self._wants_netns = plan["network"] == "new"
         self._device_rules = plan["limits"].get("devices", [])
-        fitting = [child for child in self._idle if child.stage_key == plan["stage_key"] and not child.ended]
+        matching = [child for child in self._idle if child.stage_key == plan["stage_key"] and not child.closed]
         # Prefer a child whose network namespace also matches. A child without one can still create it.
-        fitting.sort(key=lambda child: (child.prepared, child.has_netns == self._wants_netns), reverse=True)
-        for child in fitting:
+        matching.sort(key=lambda child: (child.prepared, child.has_netns == self._wants_netns), reverse=True)
+        for child in matching:
             if child.has_netns and plan["network"] == "host":
                 continue
             if child.device_rules and child.device_rules != self._device_rules:
@@ -228,14 +228,14 @@ class ChildPool:
                 self._idle.remove(child)
                 self.discard(child)
                 return True
-        wanted, most = self._demand.wanted(now)
-        if len(self._idle) > most:
+        target_size, maximum = self._start_rate.target_size(now)
+        if len(self._idle) > maximum:
             self.discard(self._idle.pop())
             return True
-        if len(self._idle) == most:
-            self._demand.refilled()
-        if len(self._idle) >= wanted:
-            self._look_again(now, self._demand.changes_in(now))
+        if len(self._idle) == maximum:
+            self._start_rate.record_refill()
+        if len(self._idle) >= target_size:
+            self._schedule_refill(now, self._start_rate.next_change_s(now))
             return False
         try:
             child = self.spawn(self._stages, self._stage_key, netns=self._wants_netns)
@@ -247,16 +247,16 @@ class ChildPool:
         self._idle.append(child)
         return True
 
-    def _look_again(self, now: float, delay_s: float | None) -> None:
+    def _schedule_refill(self, now: float, delay_s: float | None) -> None:
         """Wakes the loop, and therefore `refill`, when the target pool size next changes."""
-        if delay_s is None or now + delay_s >= self._looks_at:
+        if delay_s is None or now + delay_s >= self._refill_at:
             return
-        self._looks_at = now + delay_s
+        self._refill_at = now + delay_s
 
-        def look() -> None:
-            self._looks_at = float("inf")
+        def wake() -> None:
+            self._refill_at = float("inf")
 
-        self._loop.after(delay_s, look)
+        self._loop.after(delay_s, wake)
 
     def discard(self, child: Child) -> None:
         """Kills a child that will not become a container, and removes its cgroup."""
@@ -270,16 +270,16 @@ class ChildPool:
             self._cgroups.kill(child.cgroup)
         except Exception as error:
             log(WARNING, f"supervisor: cannot kill cgroup {child.cgroup}: {error}")
-        self.remove_group(child.cgroup)
+        self.remove_cgroup(child.cgroup)
 
-    def remove_group(self, cgroup: str, attempt: int = 0) -> None:
+    def remove_cgroup(self, cgroup: str, attempt: int = 0) -> None:
         """Removes a cgroup, retrying with backoff while it is busy."""
         if self._cgroups.remove(cgroup):
             return
         if attempt == 12:
             log(WARNING, f"supervisor: cannot remove cgroup {cgroup}; will retry at the next restart")
             return
-        self._loop.after(0.002 * (1 << min(attempt, 9)), lambda: self.remove_group(cgroup, attempt + 1))
+        self._loop.after(0.002 * (1 << min(attempt, 9)), lambda: self.remove_cgroup(cgroup, attempt + 1))
 
     def empty(self) -> None:
         """Kills all pooled children and stops refilling the pool."""

@@ -2,8 +2,8 @@
 
 A `RunningCommand` has its output captured for the response. It is a child of the supervisor and dies with it.
 
-A `KeptCommand` has its own streams and is a child of the keeper. Once detached, it outlives both its client and the
-supervisor. A new supervisor finds it through the record CONTAINER/command-PID and sends it SIGHUP unless it was
+A `StreamingCommand` has its own streams and is a child of the keeper. Once detached, it outlives both its client and
+the supervisor. A new supervisor finds it through the record CONTAINER/command-PID and sends it SIGHUP unless it was
 detached.
 """
 
@@ -22,7 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from orch_runtime.supervisor.engine import Supervisor
+    from orch_runtime.supervisor.core import Supervisor
 
     Done = Callable[[dict[str, object]], None]
 
@@ -34,9 +34,9 @@ _EDGE_READ = 1 | (1 << 31)
 class RunningCommand:
     """A running command. `done` receives the fields of `protocol.ExecResult`."""
 
-    def __init__(self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
+    def __init__(self, supervisor: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
         self.pid = pid
-        self._loop = engine.loop
+        self._loop = supervisor.loop
         self._pidfd, self._status = pidfd, status
         self._done = done
         self._report = b""
@@ -45,7 +45,7 @@ class RunningCommand:
         self._limit = 0
         self._truncated = False
         self._timed_out = False
-        self._ended = False
+        self._exited = False
         if status >= 0:
             os.set_blocking(status, False)
 
@@ -54,13 +54,13 @@ class RunningCommand:
         os.set_blocking(output, False)
         self._output, self._limit = output, limit
         self._loop.watch(output, self._on_output)
-        self._loop.watch(self._pidfd, self._on_end)
+        self._loop.watch(self._pidfd, self._on_exit)
 
-    def end_after(self, timeout_ms: int, *, has_reaper: bool = False) -> None:
+    def kill_after(self, timeout_ms: int, *, has_reaper: bool = False) -> None:
         """Kills the command after a timeout. If it has a reaper, the reaper first gets a chance to clean up."""
 
         def on_timeout() -> None:
-            if self._ended:
+            if self._exited:
                 return
             self._timed_out = True
             if has_reaper:
@@ -92,7 +92,7 @@ class RunningCommand:
 
     def signal(self, number: int) -> None:
         """Sends a signal to the command's process group."""
-        if self._ended:
+        if self._exited:
             return
         for target in (-self.pid, self.pid) if number == 9 else (-self.pid,):
             try:
@@ -105,15 +105,15 @@ class RunningCommand:
         self.signal(1)
         self._loop.after(HANG_UP_S, lambda: self.signal(9))
 
-    def _on_end(self, _events: int) -> None:
+    def _on_exit(self, _events: int) -> None:
         self._loop.forget(self._pidfd)
-        ended = os.waitid(P_PIDFD, self._pidfd, os.WEXITED)
-        assert ended is not None
+        exited = os.waitid(P_PIDFD, self._pidfd, os.WEXITED)
+        assert exited is not None
         # All of the command's output is in the pipe now. Do not wait for end of file, because a background process may
         # keep the pipe open.
         self._on_output(select.EPOLLIN)
         self._close_output()
-        self.finish(ended.si_status if ended.si_code == os.CLD_EXITED else 128 + ended.si_status)
+        self.finish(exited.si_status if exited.si_code == os.CLD_EXITED else 128 + exited.si_status)
 
     def read_report(self) -> bytes:
         """Returns the child's error report if it failed to execute the command, otherwise empty bytes."""
@@ -126,7 +126,7 @@ class RunningCommand:
 
     def finish(self, code: int) -> None:
         """Closes the command's descriptors and reports its result."""
-        self._ended = True
+        self._exited = True
         output = self._collected.decode(errors="replace")
         if report := self.read_report():
             failure = json.loads(report)
@@ -137,30 +137,30 @@ class RunningCommand:
         self._done({"exit_code": code, "output": output, "timed_out": self._timed_out, "truncated": self._truncated})
 
 
-class KeptCommand(RunningCommand):
+class StreamingCommand(RunningCommand):
     """A command with its own streams, whose exit is reported through the exit journal."""
 
     def __init__(  # noqa: PLR0917 -- extends the base signature
-        self, engine: Supervisor, pid: int, pidfd: int, status: int, done: Done, directory: str
+        self, supervisor: Supervisor, pid: int, pidfd: int, status: int, done: Done, directory: str
     ) -> None:
-        super().__init__(engine, pid, pidfd, status, done)
+        super().__init__(supervisor, pid, pidfd, status, done)
         self.start_time = start_time(pid)
-        self.is_left = False
+        self.is_detached = False
         self.ends_at_monotonic_ms = 0
         self._record = f"{directory}/{RECORD_PREFIX}{pid}"
-        self._store = engine.store
+        self._store = supervisor.store
         self._streams: list[int] = []
 
     def write_record(self) -> None:
         """Writes the record that the next supervisor needs to adopt the command."""
         record = {
             "start_time": self.start_time,
-            "left": self.is_left,
+            "left": self.is_detached,
             "ends_at_monotonic_ms": self.ends_at_monotonic_ms,
         }
         replace_file(self._record, json.dumps(record).encode())
 
-    def let_go(self, started: Callable[[], None]) -> None:
+    def release(self, started: Callable[[], None]) -> None:
         """Lets the child execute its program and calls `started` when it has. Write the record first."""
 
         def on_status(_events: int) -> None:
@@ -172,9 +172,9 @@ class KeptCommand(RunningCommand):
         self._loop.watch(self._status, on_status)
         os.write(self._status, b"G")
 
-    def leave(self, streams: list[int]) -> None:
+    def detach(self, streams: list[int]) -> None:
         """Detaches the command from its client, taking over the client's streams and discarding their output."""
-        self.is_left = True
+        self.is_detached = True
         self.write_record()
         if streams:
             self._store.put(self.store_name, streams)

@@ -122,7 +122,7 @@ class Container:
         self.on_settled: list[Callable[[Exception | None], None]] = []
         self.on_exit: list[Callable[[], None]] = []
 
-    def take_plan(self, plan: Plan) -> None:
+    def apply_plan(self, plan: Plan) -> None:
         """Copies the fields that are needed later from the plan."""
         self.bundle = plan["bundle"]
         self.annotations = plan["annotations"]
@@ -131,7 +131,7 @@ class Container:
         self.has_terminal = plan.get("terminal") is not None
         self.shares_pids = "pid" in plan.get("shared", ())
 
-    def public(self) -> dict[str, object]:
+    def to_wire(self) -> dict[str, object]:
         """Returns the fields of `protocol.ContainerState`."""
         return {
             "id": self.id,
@@ -162,7 +162,7 @@ class Container:
         """Writes status.json."""
         replace_file(f"{self.directory}/status.json", self._persistent())
 
-    def forget_files(self) -> None:
+    def remove_files(self) -> None:
         """Removes the container's state directory."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -228,5 +228,5 @@ def _read_container(container_id: str, directory: str) -> Container:
     for key in _PERSISTENT:
         if key in state:  # keys that an older version did not write keep their defaults
             setattr(container, key, state[key])
-    container.take_plan(plan)
+    container.apply_plan(plan)
     return container

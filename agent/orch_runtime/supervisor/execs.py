@@ -14,12 +14,12 @@ import time
 
 from orch_kernel import process
 from orch_runtime import names
-from orch_runtime.child.execution import run_exec_child
+from orch_runtime.child.exec_command import run_exec_child
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
-from orch_runtime.supervisor.commands import RECORD_PREFIX, KeptCommand, RunningCommand
+from orch_runtime.supervisor.commands import RECORD_PREFIX, RunningCommand, StreamingCommand
 from orch_runtime.supervisor.container import read_request
-from orch_runtime.supervisor.engine import unix_ms
+from orch_runtime.supervisor.core import unix_ms
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.launch import restrict_mknod
 
@@ -27,11 +27,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from orch_runtime.child.execution import ExecStreams
+    from orch_runtime.child.exec_command import ExecStreams
     from orch_runtime.plan import ProcessPlan
     from orch_runtime.supervisor.commands import Done
     from orch_runtime.supervisor.container import Container
-    from orch_runtime.supervisor.engine import Supervisor
+    from orch_runtime.supervisor.core import Supervisor
 
 MAX_RUNNING = 256
 MAX_TIMEOUT_MS = 24 * 3600 * 1000
@@ -40,14 +40,14 @@ MAX_TIMEOUT_MS = 24 * 3600 * 1000
 class Execs:
     """The commands that are running in containers."""
 
-    def __init__(self, engine: Supervisor) -> None:
-        self._engine = engine
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
         self._own_pids_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
             self._last_capability = int(file.read())
         self.running = 0
-        self._kept: dict[int, KeptCommand] = {}
-        engine.on_other_exit = self._on_exit
+        self._streaming: dict[int, StreamingCommand] = {}
+        supervisor.on_other_exit = self._on_exit
 
     def _check(self, container: Container) -> None:
         if container.status != names.STATUS_RUNNING:
@@ -74,15 +74,15 @@ class Execs:
         status, status_writer = os.pipe2(os.O_CLOEXEC)
         streams: ExecStreams = {"standard": [-1, output_writer, output_writer], "console": -1, "rows": 0, "columns": 0}
         try:
-            pid, pidfd = self._fork(container, confined, streams, status_writer, is_kept=False, reap=reap)
+            pid, pidfd = self._fork(container, confined, streams, status_writer, is_streaming=False, reap=reap)
         except BaseException:
             close_all([output, status])
             raise
         finally:
             close_all([output_writer, status_writer])
-        command = RunningCommand(self._engine, pid, pidfd, status, self._counted(done))
+        command = RunningCommand(self._supervisor, pid, pidfd, status, self._counted(done))
         command.collect(output, limit)
-        command.end_after(timeout_ms, has_reaper=reap)
+        command.kill_after(timeout_ms, has_reaper=reap)
 
     def run(
         self,
@@ -91,7 +91,7 @@ class Execs:
         descriptors: Sequence[int],
         done: Done,
         started: Callable[[], None],
-    ) -> KeptCommand:
+    ) -> StreamingCommand:
         """Runs a command on the given descriptors, which the caller still owns. Calls `started` after execve.
 
         Raises:
@@ -105,25 +105,25 @@ class Execs:
         streams = _streams(request, descriptors)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         with ours, theirs:
-            pid, pidfd = self._fork(container, confined, streams, theirs.fileno(), is_kept=True)
+            pid, pidfd = self._fork(container, confined, streams, theirs.fileno(), is_streaming=True)
             status = ours.detach()
-        command = KeptCommand(self._engine, pid, pidfd, status, self._counted(done), container.directory)
-        self._kept[pid] = command
+        command = StreamingCommand(self._supervisor, pid, pidfd, status, self._counted(done), container.directory)
+        self._streaming[pid] = command
         if timeout_ms:
             command.ends_at_monotonic_ms = time.monotonic_ns() // 1_000_000 + timeout_ms
-            command.end_after(timeout_ms)
+            command.kill_after(timeout_ms)
         command.write_record()
-        command.let_go(started)
+        command.release(started)
         return command
 
     def _counted(self, done: Done) -> Done:
         self.running += 1
 
-        def ended(result: dict[str, object]) -> None:
+        def on_done(result: dict[str, object]) -> None:
             self.running -= 1
             done(result)
 
-        return ended
+        return on_done
 
     def _fork(
         self,
@@ -132,16 +132,16 @@ class Execs:
         streams: ExecStreams,
         status: int,
         *,
-        is_kept: bool,
+        is_streaming: bool,
         reap: bool = False,
     ) -> tuple[int, int]:
-        cgroups = self._engine.cgroups
+        cgroups = self._supervisor.cgroups
         confined = restrict_mknod(confined, cgroups)
         join = cgroups.exec_paths(container.cgroup)
         # setns on a PID namespace affects only future children, so switch for the duration of the fork.
         process.setns(container.pidfd, process.CLONE_NEWPID, f"PID namespace of {container.id}")
         try:
-            pid, pidfd = process.clone3(process.CLONE_PARENT if is_kept else 0)
+            pid, pidfd = process.clone3(process.CLONE_PARENT if is_streaming else 0)
             if pid == 0:
                 try:
                     run_exec_child(
@@ -151,7 +151,7 @@ class Execs:
                         streams,
                         status,
                         self._last_capability,
-                        is_kept=is_kept,
+                        is_streaming=is_streaming,
                         reap=reap,
                     )
                 finally:
@@ -161,9 +161,9 @@ class Execs:
         return pid, pidfd
 
     def _on_exit(self, pid: int, start: int, status: int) -> None:
-        command = self._kept.get(pid)
+        command = self._streaming.get(pid)
         if command is not None and command.start_time == start:
-            del self._kept[pid]
+            del self._streaming[pid]
             command.finish(status if status >= 0 else 128 - status)
 
     def restore(self, container: Container) -> None:
@@ -178,18 +178,20 @@ class Execs:
             if start_time(pid) != record["start_time"]:
                 os.unlink(f"{container.directory}/{name}")
                 continue
-            command = KeptCommand(self._engine, pid, -1, -1, self._counted(_nobody), container.directory)
-            self._kept[pid] = command
-            command.drain(self._engine.store.restored.pop(command.store_name, []))
+            command = StreamingCommand(
+                self._supervisor, pid, -1, -1, self._counted(_discard_result), container.directory
+            )
+            self._streaming[pid] = command
+            command.drain(self._supervisor.store.restored.pop(command.store_name, []))
             if not record["left"]:
                 command.hang_up()
             elif record.get("ends_at_monotonic_ms"):
-                command.end_after(max(record["ends_at_monotonic_ms"] - time.monotonic_ns() // 1_000_000, 0))
+                command.kill_after(max(record["ends_at_monotonic_ms"] - time.monotonic_ns() // 1_000_000, 0))
             elif record.get("ends_at_unix_ms"):  # written by the previous version
-                command.end_after(max(record["ends_at_unix_ms"] - unix_ms(), 0))
+                command.kill_after(max(record["ends_at_unix_ms"] - unix_ms(), 0))
 
 
-def _nobody(_result: dict[str, object]) -> None:
+def _discard_result(_result: dict[str, object]) -> None:
     """Discards the result of a command that has no client."""
 
 
@@ -214,8 +216,8 @@ def _streams(request: dict[str, object], descriptors: Sequence[int]) -> ExecStre
     return streams
 
 
-def _integer(request: dict[str, object], key: str, otherwise: int, low: int, high: int) -> int:
-    value = request.get(key, otherwise)
+def _integer(request: dict[str, object], key: str, default: int, low: int, high: int) -> int:
+    value = request.get(key, default)
     if not isinstance(value, int) or not low <= value <= high:
         raise InvalidConfig(key, f"must be a number between {low} and {high}, not {value!r}")
     return value

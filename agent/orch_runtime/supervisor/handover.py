@@ -23,28 +23,28 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import NoReturn
 
-    from orch_runtime.supervisor.engine import Supervisor
+    from orch_runtime.supervisor.core import Supervisor
 
 _SOCKET_NAME = "estate.sock"
 _TAKEN = b"taken"
-_ANSWER_S = 10.0
+_RESPONSE_TIMEOUT_S = 10.0
 #: How long to wait for a successor once all containers have exited.
-_KEPT_S = 600.0
+_RETENTION_S = 600.0
 
 
-def leave_estate(engine: Supervisor) -> NoReturn:
+def hand_over_and_exit(supervisor: Supervisor) -> NoReturn:
     """Waits until a successor has taken over the containers' descriptors, then exits."""
     try:
-        held = dict(_held(engine))
+        held = dict(_held(supervisor))
         if held:
-            _hold(f"{engine.root}/{_SOCKET_NAME}", held)
+            _hold(f"{supervisor.root}/{_SOCKET_NAME}", held)
     except Exception as error:
         log_failure("cannot hand over terminals and exit codes to the next supervisor", error)
     os._exit(0)
 
 
-def _held(engine: Supervisor) -> Iterator[tuple[str, list[int]]]:
-    for container in engine.alive():
+def _held(supervisor: Supervisor) -> Iterator[tuple[str, list[int]]]:
+    for container in supervisor.alive():
         if container.pidfd >= 0:
             yield names.PIDFD_PREFIX + container.id, [container.pidfd]
         if container.input_fd >= 0:
@@ -66,43 +66,43 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
     listener.listen(1)
     # Close everything else, so that clients and children see end of file instead of waiting.
     _close_all_but({0, 1, 2, listener.fileno(), *(fd for descriptors in held.values() for fd in descriptors)})
-    lives = select.poll()
+    exit_poller = select.poll()
     for name, descriptors in held.items():
         if name.startswith(names.PIDFD_PREFIX):
-            lives.register(descriptors[0], select.POLLIN)
-    listener.settimeout(_KEPT_S)
+            exit_poller.register(descriptors[0], select.POLLIN)
+    listener.settimeout(_RETENTION_S)
     while True:
         try:
-            heir, _ = listener.accept()
+            successor, _ = listener.accept()
         except TimeoutError:
-            if len(lives.poll(0)) == sum(name.startswith(names.PIDFD_PREFIX) for name in held):
+            if len(exit_poller.poll(0)) == sum(name.startswith(names.PIDFD_PREFIX) for name in held):
                 return
             continue
-        with heir:
-            heir.settimeout(_ANSWER_S)
+        with successor:
+            successor.settimeout(_RESPONSE_TIMEOUT_S)
             try:
                 for name, descriptors in held.items():
-                    fdstore.send(heir, {"name": name}, descriptors)
-                fdstore.send(heir, {"end": True})
-                if heir.recv(len(_TAKEN)) == _TAKEN:
+                    fdstore.send(successor, {"name": name}, descriptors)
+                fdstore.send(successor, {"end": True})
+                if successor.recv(len(_TAKEN)) == _TAKEN:
                     return
             except OSError:
                 continue  # the successor died during the handover; wait for the next one
 
 
-def _close_all_but(kept: set[int]) -> None:
+def _close_all_but(keep: set[int]) -> None:
     first = 0
-    for fd in sorted(kept):
+    for fd in sorted(keep):
         process.close_range(first, fd - 1)
         first = fd + 1
     process.close_range(first)
 
 
-def inherit(root: str, store: fdstore.FdStore) -> None:
+def receive_handover(root: str, store: fdstore.FdStore) -> None:
     """Receives descriptors from a previous supervisor whose keeper died, and stores them in the new keeper."""
     path = f"{root}/{_SOCKET_NAME}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-        connection.settimeout(_ANSWER_S)
+        connection.settimeout(_RESPONSE_TIMEOUT_S)
         try:
             connection.connect(path)
         except OSError:

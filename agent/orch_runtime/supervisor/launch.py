@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.children import ChildPool
     from orch_runtime.supervisor.container import Container
 
-_KEPT_DESCRIPTORS = 128
+_RESERVED_DESCRIPTORS = 128
 #: Only mapped users can create files in an idmapped mount. This lets the host's root copy files into a container
 #: without CAP_SETUID; it then changes their owner. The container's own namespace does not have this mapping.
 _HOST_ROOT_IN_MOUNTS = IdMap((1 << 31) - 2, 0, 1)
@@ -79,8 +79,8 @@ def open_netns(plan: Plan) -> int:
         raise KernelError("open network namespace", error.errno or 0, plan["netns_path"]) from error
 
 
-def open_userns(plan: Plan, *more: IdMap) -> int:
-    """Creates a user namespace that maps the container's IDs and `more`. Returns -1 if the plan has none.
+def open_userns(plan: Plan, *extra: IdMap) -> int:
+    """Creates a user namespace that maps the container's IDs and `extra`. Returns -1 if the plan has none.
 
     Raises:
         SupervisorRefused: The kernel refused to create the namespace.
@@ -88,7 +88,7 @@ def open_userns(plan: Plan, *more: IdMap) -> int:
     ids = plan["process"].get("userns")
     if ids is None:
         return -1
-    maps = (IdMap(0, ids["first"], ids["size"]), *more)
+    maps = (IdMap(0, ids["first"], ids["size"]), *extra)
     try:
         return open_mapped_namespace(maps, maps)
     except KernelError as error:
@@ -98,24 +98,24 @@ def open_userns(plan: Plan, *more: IdMap) -> int:
         ) from error
 
 
-def refuse_the_last_descriptors() -> None:
+def check_descriptor_headroom() -> None:
     """Checks that enough descriptors remain for accepting clients and handling exits.
 
     Raises:
         SupervisorRefused: Only the reserved descriptors are left.
     """
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     # Since Linux 6.2 the size of this directory is the number of open descriptors. The newest descriptor's number is
     # not a good estimate, because the kernel reuses low numbers.
     used = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
-    if used >= most - _KEPT_DESCRIPTORS:
+    if used >= limit - _RESERVED_DESCRIPTORS:
         raise SupervisorRefused(
-            f"the runtime is close to its limit of {most} open files; stop some containers or raise "
+            f"the runtime is close to its limit of {limit} open files; stop some containers or raise "
             "LimitNOFILE of the node's service"
         )
 
 
-def make_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[int], int]:
+def create_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[int], int]:
     """Returns the container's standard streams (-1 for /dev/null), the output readers and the stdin writer.
 
     If the plan has a terminal, the child creates it and uses it for all three streams. The supervisor then needs only
@@ -135,26 +135,26 @@ def make_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[in
 def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
     """Creates the pipes that the plan needs and returns the write end of stdin, or -1."""
     if plan.get("terminal") is not None:
-        reader, both = _make_pipe()
+        reader, both = _create_pipe()
         os.close(both)
         readers.append(reader)
         return -1
     if plan["log"] is not None or plan.get("stdin"):
         for position in (1, 2):
-            reader, streams[position] = _make_pipe()
+            reader, streams[position] = _create_pipe()
             readers.append(reader)
             # A program can reopen /dev/stdout also after its entry point has switched to another user.
             os.fchmod(reader, 0o622)
     if not plan.get("stdin"):
         return -1
-    reader, streams[0] = _make_pipe()
+    reader, streams[0] = _create_pipe()
     try:
         return os.open(f"/proc/self/fd/{reader}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     finally:
         os.close(reader)
 
 
-def _make_pipe() -> tuple[int, int]:
+def _create_pipe() -> tuple[int, int]:
     """Creates a pipe and returns its read end and a read-write descriptor for the container.
 
     Because the container holds both ends, it blocks instead of getting EPIPE or end of file if the supervisor or keeper
@@ -169,12 +169,12 @@ def _make_pipe() -> tuple[int, int]:
         raise
 
 
-def hand_over(pool: ChildPool, container: Container, plan: Plan, descriptors: list[int]) -> tuple[list[int], int]:
+def assign_child(pool: ChildPool, container: Container, plan: Plan, descriptors: list[int]) -> tuple[list[int], int]:
     """Sends the plan to a child, which starts its set-up. Returns the output readers and the stdin writer."""
     ours: list[int] = []
     theirs = list(descriptors)
     try:
-        refuse_the_last_descriptors()
+        check_descriptor_headroom()
         theirs.append(open_netns(plan))
         theirs.append(open_userns(plan))
         theirs.append(open_userns(plan, _HOST_ROOT_IN_MOUNTS))
@@ -185,12 +185,12 @@ def hand_over(pool: ChildPool, container: Container, plan: Plan, descriptors: li
         os.mkdir(container.directory, 0o700)
         directory_fd = os.open(container.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         theirs.append(directory_fd)
-        streams, readers, stdin = make_streams(plan, descriptors)
+        streams, readers, stdin = create_streams(plan, descriptors)
         ours += [*readers, stdin]
         theirs += [fd for fd in streams if fd not in descriptors]
-        given = [directory_fd, *streams, *namespaces]
-        present = [fd for fd in given if fd >= 0]
-        layout = [present.index(fd) if fd >= 0 else -1 for fd in given]
+        passed = [directory_fd, *streams, *namespaces]
+        present = [fd for fd in passed if fd >= 0]
+        layout = [present.index(fd) if fd >= 0 else -1 for fd in passed]
         send_plan(child, marshal.dumps((plan, layout), 2), present)  # type: ignore[arg-type]  # a TypedDict is a dict
     except BaseException:
         close_all(ours)

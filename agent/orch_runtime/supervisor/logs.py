@@ -65,7 +65,7 @@ class LogFile:
         """Appends lines. If writing fails, for example on a full disk, they are dropped and counted."""
         position = 0
         while position < len(lines):
-            begin = position
+            start = position
             try:
                 if self._fd < 0:
                     self._open()
@@ -73,16 +73,16 @@ class LogFile:
                 while position < len(lines) and (size == 0 or size + len(lines[position]) <= self._max_bytes):
                     size += len(lines[position])
                     position += 1
-                if position == begin:
+                if position == start:
                     self._rotate()
                     continue
-                chunk = b"".join([b"\n" if self._is_torn else b"", *lines[begin:position]])
+                chunk = b"".join([b"\n" if self._is_torn else b"", *lines[start:position]])
                 written = os.write(self._fd, chunk)
                 self._size += written
                 self._is_torn = written < len(chunk) and chunk[written - 1 : written] != b"\n"
                 self.dropped += chunk.count(b"\n", written)
             except OSError:
-                self.dropped += len(lines) - begin
+                self.dropped += len(lines) - start
                 return
 
     def close(self) -> None:
@@ -123,30 +123,31 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
 class AttachedClient:
     """An attached client. If it reads too slowly, output is dropped with a notice, so the container never blocks."""
 
-    def __init__(self, loop: Loop, descriptors: list[int], on_gone: Callable[[AttachedClient], None]) -> None:
+    def __init__(self, loop: Loop, descriptors: list[int], on_close: Callable[[AttachedClient], None]) -> None:
         self._loop = loop
         self._descriptors = dict(zip(("stdout", "stderr"), descriptors, strict=False))
-        self._on_gone = on_gone
-        self._left_out = 0
+        self._on_close = on_close
+        self._dropped_bytes = 0
         for fd in descriptors:
             os.set_blocking(fd, False)
             # With an empty mask, epoll still reports that the read end was closed.
             loop.watch(fd, lambda _events: self.close(), 0)
 
-    def give(self, stream: str, data: bytes) -> None:
+    def forward(self, stream: str, data: bytes) -> None:
         """Forwards container output to the client."""
         fd = self._descriptors.get(stream, -1)
         if fd < 0:
             return
         try:
-            if self._left_out:
+            if self._dropped_bytes:
                 os.write(
-                    fd, f"\r\n[orch: {self._left_out} bytes dropped because the client read too slowly]\r\n".encode()
+                    fd,
+                    f"\r\n[orch: {self._dropped_bytes} bytes dropped because the client read too slowly]\r\n".encode(),
                 )
-                self._left_out = 0
-            self._left_out = len(data) - os.write(fd, data)
+                self._dropped_bytes = 0
+            self._dropped_bytes = len(data) - os.write(fd, data)
         except BlockingIOError:
-            self._left_out += len(data)
+            self._dropped_bytes += len(data)
         except OSError:
             self.close()
 
@@ -157,7 +158,7 @@ class AttachedClient:
             self._loop.forget(fd)
             os.close(fd)
         if descriptors:
-            self._on_gone(self)
+            self._on_close(self)
 
 
 class LogPump:
@@ -178,9 +179,9 @@ class LogPump:
         self._loop = loop
         self._scratch = scratch
         self._open: dict[int, str] = dict(zip(descriptors, ("stdout", "stderr"), strict=False))
-        self.listeners: list[AttachedClient] = []
+        self.clients: list[AttachedClient] = []
         # For each pipe, the number of unconsumed bytes that attached clients have already received.
-        self._told = dict.fromkeys(descriptors, 0)
+        self._forwarded = dict.fromkeys(descriptors, 0)
         self._terminal = self._terminal_pipe = -1
         if has_terminal:
             self._terminal_pipe = os.open(f"/proc/self/fd/{descriptors[0]}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -229,10 +230,10 @@ class LogPump:
                 self._close(fd)
                 return
             data = os.read(self._scratch[0], count)
-            for listener in list(self.listeners):
-                listener.give(stream, data[self._told[fd] :])
+            for client in list(self.clients):
+                client.forward(stream, data[self._forwarded[fd] :])
             records, consumed = split_lines(data, at_end=at_end)
-            self._told[fd] = len(data) - consumed
+            self._forwarded[fd] = len(data) - consumed
             if not records:
                 return
             self._write(records, stream)
@@ -289,7 +290,7 @@ class LogPump:
         for fd in list(self._open):
             self._pump(fd, at_end=True)
             self._close(fd)
-        for listener in list(self.listeners):
-            listener.close()
+        for client in list(self.clients):
+            client.close()
         if self._file is not None:
             self._file.close()

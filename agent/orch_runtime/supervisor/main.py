@@ -13,12 +13,12 @@ import traceback
 from orch_kernel import fdstore, process
 from orch_kernel.loop import Loop
 from orch_runtime.cgroups import open_backend
-from orch_runtime.keeper import Complaints
+from orch_runtime.keeper import BestEffortStderr
 from orch_runtime.log import INFO, log
 from orch_runtime.supervisor.children import ChildPool
-from orch_runtime.supervisor.engine import Supervisor
+from orch_runtime.supervisor.core import Supervisor
 from orch_runtime.supervisor.execs import Execs
-from orch_runtime.supervisor.handover import inherit, leave_estate
+from orch_runtime.supervisor.handover import hand_over_and_exit, receive_handover
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.recovery import recover
 from orch_runtime.supervisor.server import SupervisorServer
@@ -44,7 +44,7 @@ def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
     return listener
 
 
-def _await_turn(root: str, channel: socket.socket) -> bool:
+def _acquire_lock(root: str, channel: socket.socket) -> bool:
     """Waits for the lock that keeps two supervisors from replacing each other's sockets.
 
     The lock is held until this process exits or starts a handover.
@@ -59,14 +59,14 @@ def _await_turn(root: str, channel: socket.socket) -> bool:
     return not keeper.poll(0)
 
 
-def _on_keeper(engine: Supervisor, channel: socket.socket) -> None:
+def _on_keeper(supervisor: Supervisor, channel: socket.socket) -> None:
     message, descriptors = fdstore.receive(channel)
     for fd in descriptors:
         os.close(fd)
     if message is None:
         # The keeper has died. Containers keep running, and the next supervisor adopts them from their state files.
-        leave_estate(engine)
-    engine.read_exits()
+        hand_over_and_exit(supervisor)
+    supervisor.read_exits()
 
 
 def _log_callback_error(error: Exception) -> None:
@@ -77,7 +77,7 @@ def _log_callback_error(error: Exception) -> None:
 
 def main(arguments: list[str]) -> int:
     """Runs the supervisor: --root ROOT --cgroup-parent PARENT [--pool N]."""
-    sys.stderr = Complaints()
+    sys.stderr = BestEffortStderr()
     options = dict(zip(arguments[::2], arguments[1::2], strict=True))
     root = options["--root"]
     store = fdstore.FdStore.from_environment()
@@ -86,24 +86,24 @@ def main(arguments: list[str]) -> int:
         return 2
     store.restore()
     process.prctl(process.PR_SET_DUMPABLE, 0)
-    if not _await_turn(root, store.channel):
+    if not _acquire_lock(root, store.channel):
         return 0
-    inherit(root, store)
+    receive_handover(root, store)
     base = f"{root}/stage"
     os.makedirs(base, 0o700, exist_ok=True)
     loop = Loop(_log_callback_error)
     cgroups = open_backend(options["--cgroup-parent"])
     pool = ChildPool(loop, cgroups, base, int(options.get("--pool", "4")))
-    engine = Supervisor(root, loop, cgroups, pool, store)
+    supervisor = Supervisor(root, loop, cgroups, pool, store)
     listener = _listen(root, store)
-    execs = Execs(engine)
-    operations = Operations(engine, execs)
-    recover(engine, execs)
+    execs = Execs(supervisor)
+    operations = Operations(supervisor, execs)
+    recover(supervisor, execs)
     server = SupervisorServer(loop, listener, operations.handlers)
     operations.server = server
-    engine.publish = server.publish
+    supervisor.publish = server.publish
     loop.on_quiet = pool.refill
-    loop.watch(store.channel.fileno(), lambda _events: _on_keeper(engine, store.channel), select.EPOLLIN)
+    loop.watch(store.channel.fileno(), lambda _events: _on_keeper(supervisor, store.channel), select.EPOLLIN)
     # Children share this memory copy-on-write. A collection would touch every object and force copies.
     gc.collect()
     gc.disable()

@@ -8,16 +8,16 @@ from orch_kernel import KernelError, fdstore
 from orch_runtime import names
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused
+from orch_runtime.supervisor.attach import attach
 from orch_runtime.supervisor.files import close_all
-from orch_runtime.supervisor.listeners import attach
 from orch_runtime.supervisor.usage import container_usage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import LimitsPlan
-    from orch_runtime.supervisor.commands import KeptCommand
+    from orch_runtime.supervisor.commands import StreamingCommand
     from orch_runtime.supervisor.container import Container
-    from orch_runtime.supervisor.engine import Supervisor
+    from orch_runtime.supervisor.core import Supervisor
     from orch_runtime.supervisor.execs import Execs
     from orch_runtime.supervisor.server import ClientConnection, Handler, SupervisorServer
 
@@ -40,12 +40,12 @@ _LIMIT_NAMES = {
 class Operations:
     """The handlers, one per protocol operation."""
 
-    def __init__(self, engine: Supervisor, execs: Execs) -> None:
-        self.engine = engine
+    def __init__(self, supervisor: Supervisor, execs: Execs) -> None:
+        self.supervisor = supervisor
         self.execs = execs
         self.server: SupervisorServer | None = None
         self._code = code_version()
-        self._running: dict[tuple[ClientConnection, int], KeptCommand] = {}
+        self._running: dict[tuple[ClientConnection, int], StreamingCommand] = {}
         self.handlers: dict[str, Handler] = {
             names.OP_CREATE: self._launch,
             names.OP_RUN: self._launch,
@@ -68,7 +68,7 @@ class Operations:
             names.OP_SHUTDOWN: self._shutdown,
         }
 
-    def _answer(
+    def _respond(
         self, connection: ClientConnection, seq: int, result: dict[str, object], error: Exception | None = None
     ) -> None:
         if error is None:
@@ -81,19 +81,19 @@ class Operations:
         self, connection: ClientConnection, seq: int, message: dict[str, object], raw: bytes, fds: list[int]
     ) -> None:
         def done(container: Container, error: Exception | None) -> None:
-            self._answer(connection, seq, container.public(), error)
+            self._respond(connection, seq, container.to_wire(), error)
 
         if fds and len(fds) != 3:
             for fd in fds:
                 os.close(fd)
             raise InvalidConfig("descriptors", "must be stdin, stdout and stderr, or none")
-        self.engine.launch(message.get("plan"), raw, fds, done, start=message["op"] == names.OP_RUN)  # type: ignore[arg-type]
+        self.supervisor.launch(message.get("plan"), raw, fds, done, start=message["op"] == names.OP_RUN)  # type: ignore[arg-type]
 
     def _start(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        container = self.engine.get(message.get("id"))
-        self.engine.start(container, lambda error: self._answer(connection, seq, container.public(), error))
+        container = self.supervisor.get(message.get("id"))
+        self.supervisor.start(container, lambda error: self._respond(connection, seq, container.to_wire(), error))
 
     def _kill(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
@@ -101,33 +101,33 @@ class Operations:
         number = message.get("signal", 15)
         if not isinstance(number, int):
             raise InvalidConfig("signal", "must be a number")
-        self.engine.kill(self.engine.get(message.get("id")), number, everyone=bool(message.get("all")))
-        self._answer(connection, seq, {})
+        self.supervisor.kill(self.supervisor.get(message.get("id")), number, all_processes=bool(message.get("all")))
+        self._respond(connection, seq, {})
 
     def _delete(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        container = self.engine.get(message.get("id"))
-        self.engine.delete(container, lambda: self._answer(connection, seq, {}), force=bool(message.get("force")))
+        container = self.supervisor.get(message.get("id"))
+        self.supervisor.delete(container, lambda: self._respond(connection, seq, {}), force=bool(message.get("force")))
 
     def _state(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        self._answer(connection, seq, self.engine.get(message.get("id")).public())
+        self._respond(connection, seq, self.supervisor.get(message.get("id")).to_wire())
 
     def _list(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        containers = [container.public() for container in self.engine.containers.values()]
+        containers = [container.to_wire() for container in self.supervisor.containers.values()]
         if message.get("brief"):  # annotations are user data, and may add up to more than a packet
             containers = [{**container, "annotations": {}} for container in containers]
-        self._answer(connection, seq, {"containers": containers})
+        self._respond(connection, seq, {"containers": containers})
 
     def _attach(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         try:
-            self._answer(connection, seq, attach(self.engine, self.engine.get(message.get("id")), fds))
+            self._respond(connection, seq, attach(self.supervisor, self.supervisor.get(message.get("id")), fds))
         finally:
             close_all(fds)
 
@@ -137,13 +137,13 @@ class Operations:
         def done(result: dict[str, object]) -> None:
             connection.on_close.pop(seq, None)
             self._running.pop((connection, seq), None)
-            self._answer(connection, seq, result)
+            self._respond(connection, seq, result)
 
         def started() -> None:
             connection.send({"event": names.EVENT_EXEC_STARTED, "seq": seq})
 
         try:
-            container = self.engine.get(message.get("id"))
+            container = self.supervisor.get(message.get("id"))
             if not fds and not message.get("terminal"):
                 self.execs.collect(container, message, done)
                 return
@@ -153,11 +153,11 @@ class Operations:
         self._running[connection, seq] = command
         connection.on_close[seq] = command.hang_up
 
-    def _command(self, connection: ClientConnection, of: object) -> KeptCommand:
-        command = self._running.get((connection, of)) if isinstance(of, int) else None
+    def _command(self, connection: ClientConnection, exec_seq: object) -> StreamingCommand:
+        command = self._running.get((connection, exec_seq)) if isinstance(exec_seq, int) else None
         if command is None:
             raise ContainerNotFound(
-                f"no command with request number {of!r} is running on this connection; it may have exited"
+                f"no command with request number {exec_seq!r} is running on this connection; it may have exited"
             )
         return command
 
@@ -166,14 +166,14 @@ class Operations:
     ) -> None:
         """Detaches the command whose request number is `exec`. The client sends its ends of the streams."""
         try:
-            of = message.get("exec")
-            command = self._command(connection, of)
-            assert isinstance(of, int)
-            command.leave([os.dup(fd) for fd in fds])
-            connection.on_close.pop(of, None)
+            exec_seq = message.get("exec")
+            command = self._command(connection, exec_seq)
+            assert isinstance(exec_seq, int)
+            command.detach([os.dup(fd) for fd in fds])
+            connection.on_close.pop(exec_seq, None)
         finally:
             close_all(fds)
-        self._answer(connection, seq, {})
+        self._respond(connection, seq, {})
 
     def _exec_signal(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
@@ -183,15 +183,15 @@ class Operations:
         if not isinstance(number, int) or not 1 <= number < 65:
             raise InvalidConfig("signal", "must be a number between 1 and 64")
         self._command(connection, message.get("exec")).signal(number)
-        self._answer(connection, seq, {})
+        self._respond(connection, seq, {})
 
     def _processes(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        container = self.engine.get(message.get("id"))
+        container = self.supervisor.get(message.get("id"))
         alive = container.status != names.STATUS_EXITED
-        pids = self.engine.cgroups.processes(container.cgroup) if alive else []
-        self._answer(connection, seq, {"pids": sorted(pids)})
+        pids = self.supervisor.cgroups.processes(container.cgroup) if alive else []
+        self._respond(connection, seq, {"pids": sorted(pids)})
 
     def _stats(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
@@ -199,10 +199,10 @@ class Operations:
         ids = message.get("ids")
         if ids is not None and not isinstance(ids, list):
             raise InvalidConfig("ids", "must be a list of ids, or null for all")
-        containers = self.engine.alive() if ids is None else [self.engine.get(entry) for entry in ids]
+        containers = self.supervisor.alive() if ids is None else [self.supervisor.get(entry) for entry in ids]
         running = (names.STATUS_RUNNING, names.STATUS_PAUSED)
-        usage = [container_usage(self.engine.cgroups, entry) for entry in containers if entry.status in running]
-        self._answer(connection, seq, {"stats": usage})
+        usage = [container_usage(self.supervisor.cgroups, entry) for entry in containers if entry.status in running]
+        self._respond(connection, seq, {"stats": usage})
 
     def _update(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
@@ -217,26 +217,28 @@ class Operations:
             if not isinstance(value, kind):
                 raise InvalidConfig(f"limits.{key}", f"must be of type {kind.__name__}, not {type(value).__name__}")
         checked: LimitsPlan = limits  # type: ignore[assignment]
-        self._answer(connection, seq, {"warnings": self.engine.update(self.engine.get(message.get("id")), checked)})
+        self._respond(
+            connection, seq, {"warnings": self.supervisor.update(self.supervisor.get(message.get("id")), checked)}
+        )
 
     def _pause(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         paused = message["op"] == names.OP_PAUSE
-        self.engine.set_paused(self.engine.get(message.get("id")), paused=paused)
-        self._answer(connection, seq, {})
+        self.supervisor.set_paused(self.supervisor.get(message.get("id")), paused=paused)
+        self._respond(connection, seq, {})
 
     def _subscribe(
         self, connection: ClientConnection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         connection.subscribed = True
-        self._answer(connection, seq, {})
+        self._respond(connection, seq, {})
 
     def _version(
         self, connection: ClientConnection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        engine = self.engine
-        self._answer(
+        supervisor = self.supervisor
+        self._respond(
             connection,
             seq,
             {
@@ -245,46 +247,46 @@ class Operations:
                 "pid": os.getpid(),
                 "keeper_pid": os.getppid(),
                 "keeper_protocol": int(os.environ.get(fdstore.PROTOCOL_VARIABLE, "1")),
-                "cgroup_version": engine.cgroups.version,
-                "containers": len(engine.containers),
-                "pool_hits": engine.pool.hits,
-                "pool_misses": engine.pool.misses,
+                "cgroup_version": supervisor.cgroups.version,
+                "containers": len(supervisor.containers),
+                "pool_hits": supervisor.pool.hits,
+                "pool_misses": supervisor.pool.misses,
                 "execs_running": self.execs.running,
-                "failures": engine.loop.failures,
+                "failures": supervisor.loop.failures,
             },
         )
 
     def _shutdown(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
-        engine = self.engine
-        alive = engine.alive()
+        supervisor = self.supervisor
+        alive = supervisor.alive()
         if alive and not message.get("force"):
             raise SupervisorRefused(
                 f"{len(alive)} containers are still running; delete them first, or shut down with force"
             )
-        engine.closing = True
+        supervisor.closing = True
         remaining = {container.id for container in alive}
 
-        def one_gone(container_id: str) -> None:
+        def on_deleted(container_id: str) -> None:
             remaining.discard(container_id)
             if not remaining:
-                engine.pool.empty()
+                supervisor.pool.empty()
                 self._finish_shutdown(connection, seq, 0)
 
         if not remaining:
-            one_gone("")
+            on_deleted("")
         for container in alive:
             try:
-                engine.delete(container, lambda gone=container.id: one_gone(gone), force=True)  # type: ignore[misc]
+                supervisor.delete(container, lambda gone=container.id: on_deleted(gone), force=True)  # type: ignore[misc]
             except (RuntimeFailure, KernelError):
-                one_gone(container.id)
+                on_deleted(container.id)
 
     def _finish_shutdown(self, connection: ClientConnection, seq: int, attempt: int) -> None:
-        left = [name for name in self.engine.cgroups.names() if not self.engine.cgroups.remove(name)]
+        left = [name for name in self.supervisor.cgroups.names() if not self.supervisor.cgroups.remove(name)]
         if left and attempt < 200:
-            self.engine.loop.after(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))
+            self.supervisor.loop.after(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))
             return
-        self.engine.cgroups.remove_parent()
-        self._answer(connection, seq, {"left": left})
-        fdstore.send(self.engine.store.channel, {"op": "shutdown"})
+        self.supervisor.cgroups.remove_parent()
+        self._respond(connection, seq, {"left": left})
+        fdstore.send(self.supervisor.store.channel, {"op": "shutdown"})

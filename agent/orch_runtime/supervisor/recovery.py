@@ -11,79 +11,79 @@ from orch_kernel.descriptors import pidfd_open
 from orch_runtime import names
 from orch_runtime.child.container import START
 from orch_runtime.keeper import start_time
+from orch_runtime.supervisor.attach import restore as restore_attachments
 from orch_runtime.supervisor.children import Child
 from orch_runtime.supervisor.container import Container, load_container
-from orch_runtime.supervisor.engine import Supervisor, unix_ms
+from orch_runtime.supervisor.core import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
-from orch_runtime.supervisor.listeners import restore as restore_listeners
 from orch_runtime.supervisor.logs import LogPump
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.supervisor.execs import Execs
 
-_LOOKED_AT = 64
+_MAX_SCANNED_PROCESSES = 64
 
 
-def recover(engine: Supervisor, execs: Execs) -> None:
+def recover(supervisor: Supervisor, execs: Execs) -> None:
     """Adopts existing containers, applies missed exits and removes orphaned resources."""
-    folder = f"{engine.root}/containers"
-    os.makedirs(folder, 0o700, exist_ok=True)
-    exits = {(pid, start): (status, when) for pid, start, status, when in engine.journal.read()}
-    for container_id in os.listdir(folder):
-        directory = f"{folder}/{container_id}"
+    containers_path = f"{supervisor.root}/containers"
+    os.makedirs(containers_path, 0o700, exist_ok=True)
+    exits = {(pid, start): (status, when) for pid, start, status, when in supervisor.journal.read()}
+    for container_id in os.listdir(containers_path):
+        directory = f"{containers_path}/{container_id}"
         container = load_container(container_id, directory)
         if container is None:
             shutil.rmtree(directory, ignore_errors=True)
             continue
-        engine.containers[container_id] = container
+        supervisor.containers[container_id] = container
         if container.status != names.STATUS_EXITED:
             try:
-                _adopt(engine, container, exits)
+                _adopt(supervisor, container, exits)
                 if container.status != names.STATUS_EXITED:
                     execs.restore(container)
             except Exception as error:
                 log_failure(f"cannot adopt container {container_id}", error)
-    restore_listeners(engine)
+    restore_attachments(supervisor)
     # Entries read while adopting one container may concern another that was adopted earlier.
     for (pid, start), (status, when) in exits.items():
-        engine.apply_exit(pid, start, status, when)
-    _drop_stale(engine)
-    _sweep_groups(engine)
+        supervisor.apply_exit(pid, start, status, when)
+    _drop_stale(supervisor)
+    _remove_stale_cgroups(supervisor)
     # The keeper may have journaled exits during recovery without sending a notification.
-    engine.loop.after(0.0, engine.read_exits)
+    supervisor.loop.after(0.0, supervisor.read_exits)
 
 
-def _adopt(engine: Supervisor, container: Container, exits: dict[tuple[int, int], tuple[int, int]]) -> None:
-    container.log = _restore_log(engine, container)
-    _restore_input(engine, container)
-    ended = exits.get((container.pid, container.start_time))
-    if ended is not None:
-        engine.on_exit(container, *ended)
+def _adopt(supervisor: Supervisor, container: Container, exits: dict[tuple[int, int], tuple[int, int]]) -> None:
+    container.log = _restore_log(supervisor, container)
+    _restore_input(supervisor, container)
+    exited = exits.get((container.pid, container.start_time))
+    if exited is not None:
+        supervisor.on_exit(container, *exited)
         return
-    pidfd = _restore_pidfd(engine, container)
+    pidfd = _restore_pidfd(supervisor, container)
     if pidfd < 0 or start_time(container.pid) != container.start_time:
         # The process is gone. Either its exit was journaled after the first read, or its keeper died before writing it.
-        for pid, start, status, when in engine.journal.read():
+        for pid, start, status, when in supervisor.journal.read():
             exits[(pid, start)] = (status, when)
-        ended = exits.get((container.pid, container.start_time))
-        engine.on_exit(container, *(ended or (_told_by(pidfd), unix_ms())))
+        exited = exits.get((container.pid, container.start_time))
+        supervisor.on_exit(container, *(exited or (_pidfd_exit_code(pidfd), unix_ms())))
         close_all([pidfd])
         return
     container.pidfd = pidfd
-    engine.cgroups.adopt(container.cgroup, container.pid)
-    engine.by_pid[container.pid] = container
-    container.oom_fd = engine.cgroups.watch_oom(container.cgroup)
-    engine._watch_oom(container)
-    if parent_of(container.pid) != os.getppid():
-        _watch_orphan(engine, container)
-    _restore_control(engine, container)
+    supervisor.cgroups.adopt(container.cgroup, container.pid)
+    supervisor.by_pid[container.pid] = container
+    container.oom_fd = supervisor.cgroups.watch_oom(container.cgroup)
+    supervisor.watch_oom(container)
+    if parent_pid(container.pid) != os.getppid():
+        _watch_orphan(supervisor, container)
+    _restore_control(supervisor, container)
 
 
-def _restore_pidfd(engine: Supervisor, container: Container) -> int:
+def _restore_pidfd(supervisor: Supervisor, container: Container) -> int:
     """Returns the stored pidfd of an orphaned container, or opens a new one. Returns -1 if the process is gone."""
-    restored = engine.store.restored.pop(names.PIDFD_PREFIX + container.id, None)
+    restored = supervisor.store.restored.pop(names.PIDFD_PREFIX + container.id, None)
     if restored is not None:
         return restored[0]
     try:
@@ -96,9 +96,9 @@ def _restore_pidfd(engine: Supervisor, container: Container) -> int:
     return -1
 
 
-def _restore_control(engine: Supervisor, container: Container) -> None:
+def _restore_control(supervisor: Supervisor, container: Container) -> None:
     """Restores a created container's control channel, or resends a start message that may have been lost."""
-    restored = engine.store.restored.pop(names.CONTROL_PREFIX + container.id, None)
+    restored = supervisor.store.restored.pop(names.CONTROL_PREFIX + container.id, None)
     if restored is None:
         return
     channel = socket.socket(fileno=restored[0])
@@ -108,50 +108,52 @@ def _restore_control(engine: Supervisor, container: Container) -> None:
         except OSError:
             pass
         channel.close()
-        engine.store.drop(names.CONTROL_PREFIX + container.id)
+        supervisor.store.drop(names.CONTROL_PREFIX + container.id)
         return
     child = Child(container.pid, container.pidfd, channel, container.cgroup)
     child.prepared = child.ready = True
-    child.on_change = lambda: engine._on_child(container)
+    child.on_change = lambda: supervisor.on_child_update(container)
     container.child = child
 
     def on_ready(_events: int) -> None:
         child.read()
-        engine._on_child(container)
+        supervisor.on_child_update(container)
 
-    engine.loop.watch(channel.fileno(), on_ready)
+    supervisor.loop.watch(channel.fileno(), on_ready)
 
 
-def _restore_log(engine: Supervisor, container: Container) -> LogPump | None:
-    descriptors = engine.store.restored.pop(names.LOG_PREFIX + container.id, None)
+def _restore_log(supervisor: Supervisor, container: Container) -> LogPump | None:
+    descriptors = supervisor.store.restored.pop(names.LOG_PREFIX + container.id, None)
     if descriptors is None:
-        descriptors = _reopen_pipes(engine, container, container.pipes, os.O_RDONLY)
+        descriptors = _reopen_pipes(supervisor, container, container.pipes, os.O_RDONLY)
         if not descriptors:
             return None
-        engine.store.put(names.LOG_PREFIX + container.id, descriptors)
-    return LogPump(engine.loop, engine.scratch, descriptors, container.log_options, has_terminal=container.has_terminal)
+        supervisor.store.put(names.LOG_PREFIX + container.id, descriptors)
+    return LogPump(
+        supervisor.loop, supervisor.scratch, descriptors, container.log_options, has_terminal=container.has_terminal
+    )
 
 
-def _restore_input(engine: Supervisor, container: Container) -> None:
+def _restore_input(supervisor: Supervisor, container: Container) -> None:
     """Restores the write end of a container's input. Unlike a pipe, a terminal master cannot be reopened."""
-    held = engine.store.restored.pop(names.INPUT_PREFIX + container.id, None)
+    held = supervisor.store.restored.pop(names.INPUT_PREFIX + container.id, None)
     if held is None:
-        held = _reopen_pipes(engine, container, [container.input_pipe], os.O_WRONLY) if container.input_pipe else []
+        held = _reopen_pipes(supervisor, container, [container.input_pipe], os.O_WRONLY) if container.input_pipe else []
         if not held:
             return
-        engine.store.put(names.INPUT_PREFIX + container.id, held)
+        supervisor.store.put(names.INPUT_PREFIX + container.id, held)
     container.input_fd = held[0]
     if container.has_terminal and container.log is not None:
         container.log.follow_terminal(held[0])
 
 
-def _reopen_pipes(engine: Supervisor, container: Container, inodes: list[int], mode: int) -> list[int]:
+def _reopen_pipes(supervisor: Supervisor, container: Container, inodes: list[int], mode: int) -> list[int]:
     """Reopens pipes through /proc/PID/fd of the container's processes after the keeper has died.
 
     Checking PID 1 is not enough, because the init process of `init: true` closes its standard streams.
     """
     found: dict[int, int] = {}
-    for pid in engine.cgroups.processes(container.cgroup)[:_LOOKED_AT]:
+    for pid in supervisor.cgroups.processes(container.cgroup)[:_MAX_SCANNED_PROCESSES]:
         for number in (0, 1, 2):
             path = f"/proc/{pid}/fd/{number}"
             try:
@@ -165,7 +167,7 @@ def _reopen_pipes(engine: Supervisor, container: Container, inodes: list[int], m
     return [found[inode] for inode in inodes if inode in found]
 
 
-def parent_of(pid: int) -> int:
+def parent_pid(pid: int) -> int:
     """Returns the parent PID (field 4 of /proc/PID/stat), or 0 if the process is gone."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
@@ -184,36 +186,38 @@ def _zombie_status(pid: int) -> int | None:
     return int(fields[49]) if fields[0] in (b"Z", b"X") and len(fields) > 49 else None
 
 
-def _told_by(pidfd: int) -> int | None:
+def _pidfd_exit_code(pidfd: int) -> int | None:
     """Returns the exit code (-N for signal N) of an already reaped process, or None if it is unavailable."""
     status = process.exit_status_of_pidfd(pidfd) if pidfd >= 0 else None
     return None if status is None else os.waitstatus_to_exitcode(status)
 
 
-def _watch_orphan(engine: Supervisor, container: Container) -> None:
+def _watch_orphan(supervisor: Supervisor, container: Container) -> None:
     """Watches a container whose keeper died. Its exit is not journaled, so it is read from the pidfd (Linux 6.15)."""
     pidfd = container.pidfd
     container.is_orphan = True
-    engine.store.put(names.PIDFD_PREFIX + container.id, [pidfd])
+    supervisor.store.put(names.PIDFD_PREFIX + container.id, [pidfd])
 
-    def on_end(_events: int) -> None:
+    def on_exit(_events: int) -> None:
         status = _zombie_status(container.pid)
-        engine.on_exit(container, _told_by(pidfd) if status is None else os.waitstatus_to_exitcode(status), unix_ms())
+        supervisor.on_exit(
+            container, _pidfd_exit_code(pidfd) if status is None else os.waitstatus_to_exitcode(status), unix_ms()
+        )
 
-    engine.loop.watch(pidfd, on_end)
+    supervisor.loop.watch(pidfd, on_exit)
 
 
-def _drop_stale(engine: Supervisor) -> None:
-    for name, descriptors in engine.store.restored.items():
+def _drop_stale(supervisor: Supervisor) -> None:
+    for name, descriptors in supervisor.store.restored.items():
         for fd in descriptors:
             os.close(fd)
-        engine.store.drop(name)
-    engine.store.restored.clear()
+        supervisor.store.drop(name)
+    supervisor.store.restored.clear()
 
 
-def _sweep_groups(engine: Supervisor) -> None:
-    known = {container.cgroup for container in engine.alive()}
-    for name in engine.cgroups.names():
+def _remove_stale_cgroups(supervisor: Supervisor) -> None:
+    known = {container.cgroup for container in supervisor.alive()}
+    for name in supervisor.cgroups.names():
         if name not in known:
-            engine.cgroups.kill(name)
-            engine.pool.remove_group(name)
+            supervisor.cgroups.kill(name)
+            supervisor.pool.remove_cgroup(name)

@@ -9,7 +9,7 @@ import socket
 from orch_kernel import KernelError
 from orch_kernel import loop as events
 from orch_kernel.buffers import enlarge_buffers
-from orch_kernel.fdstore import received
+from orch_kernel.fdstore import unpack_descriptors
 from orch_runtime import names
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure
 from orch_runtime.log import WARNING, log
@@ -62,7 +62,7 @@ class ClientConnection:
             self.close()
             return
         raw = bytes(memoryview(buffer)[:size])
-        self._server.handle(self, raw, received(ancillary), truncated=bool(flags & socket.MSG_TRUNC))
+        self._server.handle(self, raw, unpack_descriptors(ancillary), truncated=bool(flags & socket.MSG_TRUNC))
 
     def send(self, message: dict[str, object]) -> None:
         """Sends or queues a message. Disconnects the client if its queue overflows."""
@@ -70,8 +70,8 @@ class ClientConnection:
             return
         data = json.dumps(message, separators=(",", ":")).encode()
         if len(data) > names.MAX_MESSAGE_BYTES:
-            why = f"the response has {len(data)} bytes and the limit is {names.MAX_MESSAGE_BYTES} bytes"
-            self.send({"seq": message.get("seq"), "error": {"kind": ProtocolFailure.kind, "message": why}})
+            reason = f"the response has {len(data)} bytes and the limit is {names.MAX_MESSAGE_BYTES} bytes"
+            self.send({"seq": message.get("seq"), "error": {"kind": ProtocolFailure.kind, "message": reason}})
             return
         if not self._waiting:
             try:
@@ -146,8 +146,8 @@ class SupervisorServer:
         try:
             message = _parse(raw, truncated=truncated)
             seq = message["seq"]
-            given, descriptors = descriptors, []
-            self._handlers.get(str(message.get("op")), _unknown)(connection, seq, message, raw, given)
+            passed, descriptors = descriptors, []
+            self._handlers.get(str(message.get("op")), _unknown)(connection, seq, message, raw, passed)
         except Exception as error:
             self.fail(connection, seq, error)
         finally:

@@ -7,7 +7,7 @@ import struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_runtime.cgroups.device_filter import assemble, settle_rules
+from orch_runtime.cgroups.device_filter import assemble, reduce_rules
 
 _NUMBERS = st.sampled_from(["*", "1", "5", "136"])
 _RULES = st.lists(
@@ -23,11 +23,11 @@ _RULES = st.lists(
 
 def _allowed(rules: list[str], kind: str, major: int, minor: int, access: int) -> bool:
     """Evaluates the rules like the cgroup v1 device controller."""
-    default, exceptions = settle_rules(rules)
+    default, exceptions = reduce_rules(rules)
     matching = [
         held
-        for (its_kind, its_major, its_minor), held in exceptions.items()
-        if its_kind == kind and its_major in (-1, major) and its_minor in (-1, minor)
+        for (rule_kind, rule_major, rule_minor), held in exceptions.items()
+        if rule_kind == kind and rule_major in (-1, major) and rule_minor in (-1, minor)
     ]
     if default:
         return not any(held & access for held in matching)
@@ -62,7 +62,7 @@ def _run(program: bytes, kind: int, major: int, minor: int, access: int) -> int:
 def test_later_rules_change_earlier_ones() -> None:
     """A rule for all devices clears earlier rules. Other rules add or remove access to a device."""
     rules = ["allow c 9:9 r", "deny a *:* rwm", "allow c 1:3 r", "allow c 1:3 w", "allow b *:* m", "deny b *:* m"]
-    assert settle_rules(rules) == (False, {("c", 1, 3): 6})
+    assert reduce_rules(rules) == (False, {("c", 1, 3): 6})
 
 
 @given(

@@ -12,48 +12,48 @@ import pytest
 
 from orch_kernel import fdstore
 from orch_runtime import keeper
-from orch_runtime.keeper import SUPERVISOR, Keeper, Ward
+from orch_runtime.keeper import SUPERVISOR, Keeper, ManagedProcess
 from orch_runtime.supervisor.exits import ExitJournal
 
 
 @pytest.fixture
-def ward() -> Ward:
+def managed() -> ManagedProcess:
     """A supervisor that was never started."""
-    return Ward(SUPERVISOR, ["/bin/true"])
+    return ManagedProcess(SUPERVISOR, ["/bin/true"])
 
 
 @pytest.fixture
-def watcher(tmp_path: Path, ward: Ward, monkeypatch: pytest.MonkeyPatch) -> Iterator[Keeper]:
+def watcher(tmp_path: Path, managed: ManagedProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[Keeper]:
     """A keeper in this process. Signal handlers are restored afterwards."""
     monkeypatch.setattr(keeper.process, "prctl", lambda *_: 0)
     before = {number: signal.getsignal(number) for number in (signal.SIGCHLD, signal.SIGTERM)}
-    made = Keeper(str(tmp_path), [ward])
+    created = Keeper(str(tmp_path), [managed])
     try:
-        yield made
+        yield created
     finally:
         signal.set_wakeup_fd(-1)
         for number, handler in before.items():
             signal.signal(number, handler)
-        made.poller.close()
-        for fd in (made.wakeup, made.journal, *(fd for stored in ward.stored.values() for fd in stored)):
+        created.poller.close()
+        for fd in (created.wakeup, created.journal, *(fd for stored in managed.stored.values() for fd in stored)):
             os.close(fd)
 
 
-def test_descriptors_in_flight_are_stored(watcher: Keeper, ward: Ward) -> None:
+def test_descriptors_in_flight_are_stored(watcher: Keeper, managed: ManagedProcess) -> None:
     """Descriptors that were in flight when the supervisor was killed are available to the next one."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(0)
-    ward.channel = ours
+    managed.channel = ours
     watcher.poller.register(ours.fileno())
     fdstore.send(ours, {"op": "exits"})  # it dies with this unread, which resets the connection
     reader, writer = os.pipe()
     fdstore.send(theirs, {"op": "put", "name": "log:a"}, [reader])
     theirs.close()
     os.close(reader)
-    watcher._ward_ended(ward, 9)
+    watcher._on_managed_exit(managed, 9)
     os.write(writer, b"x")
     os.close(writer)
-    assert os.read(ward.stored["log:a"][0], 10) == b"x"
+    assert os.read(managed.stored["log:a"][0], 10) == b"x"
 
 
 def test_exit_is_deferred_on_a_full_disk(watcher: Keeper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,11 +63,11 @@ def test_exit_is_deferred_on_a_full_disk(watcher: Keeper, tmp_path: Path, monkey
     child = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 42"], {})
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
     journal = ExitJournal(str(tmp_path / "exits.journal"))
-    watcher._collect()
+    watcher._reap_children()
     assert watcher.is_full
     assert journal.read() == []
     monkeypatch.undo()
-    watcher._collect()
+    watcher._reap_children()
     assert not watcher.is_full
     assert [status for pid, _, status, _ in journal.read() if pid == child] == [42]
     with pytest.raises(ChildProcessError):

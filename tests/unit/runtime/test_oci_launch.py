@@ -8,7 +8,7 @@ from orch_runtime.oci.launch import cgroup_path
 
 
 @pytest.mark.parametrize(
-    ("given", "wanted"),
+    ("given", "expected"),
     [
         ("", "/orch-runtime-c1"),
         ("/docker/c1", "/docker/c1"),
@@ -19,6 +19,6 @@ from orch_runtime.oci.launch import cgroup_path
         ("machine.slice::x", "/x"),
     ],
 )
-def test_cgroup_path_formats(given: str, wanted: str) -> None:
+def test_cgroup_path_formats(given: str, expected: str) -> None:
     """Plain paths are used unchanged. A systemd-style name becomes a cgroup outside the slice."""
-    assert cgroup_path(given, "c1") == wanted
+    assert cgroup_path(given, "c1") == expected

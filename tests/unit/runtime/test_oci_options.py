@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_runtime.oci.cli.options import COMMANDS, WrongUsage, parse, usage
+from orch_runtime.oci.cli.options import COMMANDS, InvalidUsageError, parse, usage
 from orch_runtime.values import read_json, replace, value, write_json
 
 _JSON = st.recursive(
@@ -45,22 +45,22 @@ def test_flags_are_parsed_like_runc_and_crun() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("words", "reason"),
     [
-        ([], "a command is missing"),
+        ([], "missing command"),
         (["fly"], "'fly' is no command"),
-        (["checkpoint", "--help"], "it makes no checkpoints"),
+        (["checkpoint", "--help"], "is not supported by this runtime"),
         (["state"], "id is missing"),
         (["state", "a", "b"], "'b' is too much"),
         (["run", "--bundle"], "--bundle needs a value"),
         (["run", "--preserve-fds", "x", "a"], "'x' is not a number"),
         (["run", "-z", "a"], "-z is not known"),
-        (["list", "--format", "xml"], "--format is table or json"),
+        (["list", "--format", "xml"], "--format must be table or json"),
     ],
 )
-def test_usage_errors(words: list[str], why: str) -> None:
+def test_usage_errors(words: list[str], reason: str) -> None:
     """An invalid command line is rejected with a specific message."""
-    with pytest.raises(WrongUsage, match=why):
+    with pytest.raises(InvalidUsageError, match=reason):
         parse(words)
 
 
@@ -101,7 +101,7 @@ def test_values_are_frozen() -> None:
 
     point = Point(1)
     assert (point, replace(point, y=3)) == (Point(1, 2), Point(x=1, y=3))
-    with pytest.raises(AttributeError, match="cannot be changed"):
+    with pytest.raises(AttributeError, match="is read-only"):
         point.x = 5  # type: ignore[misc]
     with pytest.raises(TypeError, match="has the fields x, y"):
         Point(1, z=2)  # type: ignore[call-arg]

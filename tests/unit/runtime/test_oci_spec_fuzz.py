@@ -26,7 +26,7 @@ _VALUES = st.recursive(
 )  # fmt: skip
 
 
-def _whole_config() -> dict[str, Any]:
+def _complete_config() -> dict[str, Any]:
     """Returns a config that uses every supported section."""
     config = default_config(args=["sh"], env=["A=b"], hostname="h")
     config["process"].update(
@@ -65,7 +65,7 @@ def _places(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     return found
 
 
-_CONFIG = _whole_config()
+_CONFIG = _complete_config()
 _PLACES = st.sampled_from(_places(_CONFIG))
 
 

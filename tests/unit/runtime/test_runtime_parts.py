@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_runtime import errors
-from orch_runtime.cgroups.v2 import CgroupV2, weight_of_shares
+from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
 from orch_runtime.signals import signal_number
 from orch_runtime.supervisor.exits import ExitJournal
@@ -54,10 +54,10 @@ def test_log_rotation_keeps_order(tmp_path: Path) -> None:
 
 
 def _fake_v2(tmp_path: Path) -> CgroupV2:
-    for folder in (tmp_path, tmp_path / "orch", tmp_path / "orch/n"):
-        folder.mkdir(exist_ok=True)
-        (folder / "cgroup.controllers").write_text("cpu memory pids io\n")
-        (folder / "cgroup.subtree_control").write_text("")
+    for directory in (tmp_path, tmp_path / "orch", tmp_path / "orch/n"):
+        directory.mkdir(exist_ok=True)
+        (directory / "cgroup.controllers").write_text("cpu memory pids io\n")
+        (directory / "cgroup.subtree_control").write_text("")
     backend = CgroupV2(str(tmp_path), "/orch/n")
     backend.controllers = {"cpu", "memory", "pids"}
     backend.create("c")
@@ -95,7 +95,7 @@ def test_v2_without_swap_accounting(tmp_path: Path, swap_bytes: int, *, warns: b
     backend = _fake_v2(tmp_path)
     (tmp_path / "orch/n/c/memory.swap.max").unlink()
     warnings = backend.set_limits("c", {"memory_bytes": 100, "memory_swap_bytes": swap_bytes})
-    assert warnings == (["swap limit not set: this kernel does not account swap"] if warns else [])
+    assert warnings == (["swap limit not set: this kernel has no swap accounting"] if warns else [])
 
 
 def test_v2_processors_and_block_io(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_v2_stats(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("shares", "weight"), [(2, 1), (1024, 39), (262144, 10000)])
 def test_shares_to_weight(shares: int, weight: int) -> None:
     """The OCI formula maps the ends of one range to the ends of the other."""
-    assert weight_of_shares(shares) == weight
+    assert shares_to_weight(shares) == weight
 
 
 def test_journal_follows_a_new_file(tmp_path: Path) -> None:
@@ -193,9 +193,11 @@ def test_network_usage() -> None:
 
 def test_keeper_arguments() -> None:
     """Managed processes are given as NAME=JSON. Unknown or incomplete options are rejected."""
-    root, supervisor, wards = parse_arguments(["--root", "/r", "--cgroup-parent", "/p", "--ward", 'n=["a", "b"]'])
+    root, supervisor, managed_processes = parse_arguments(
+        ["--root", "/r", "--cgroup-parent", "/p", "--ward", 'n=["a", "b"]']
+    )
     assert (root, supervisor) == ("/r", ["--root", "/r", "--cgroup-parent", "/p"])
-    assert [(ward.name, ward.argv) for ward in wards] == [("n", ["a", "b"])]
+    assert [(managed.name, managed.argv) for managed in managed_processes] == [("n", ["a", "b"])]
     for wrong in (["--root"], ["--nope", "x"], ["--root", "relative"]):
         with pytest.raises(SystemExit):
             parse_arguments(wrong)

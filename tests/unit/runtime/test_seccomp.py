@@ -27,7 +27,7 @@ ALLOW, ERRNO = 0x7FFF0000, 0x00050000
 READ, SOCKET, CLONE, CHROOT, MOUNT, UNSHARE, KEYCTL, CLONE3 = 0, 41, 56, 161, 165, 272, 250, 435
 
 
-def answer(program: bytes, number: int, *arguments: int, architecture: int = X86_64) -> int:
+def verdict(program: bytes, number: int, *arguments: int, architecture: int = X86_64) -> int:
     """Interprets the BPF instructions that libseccomp emits (Documentation/networking/filter.rst)."""
     code = [*struct.iter_unpack("=HBBI", program)]
     data = struct.pack("=IIQ6Q", number, architecture, 0, *arguments, *[0] * (6 - len(arguments)))
@@ -57,19 +57,19 @@ def test_default_filter_verdicts() -> None:
     """Ordinary calls pass, dangerous ones are denied without the capability, and unknown ones return ENOSYS."""
     program = default_filter(*DEFAULT_CAPABILITIES)
     refused, unknown = ERRNO | errno.EPERM, ERRNO | errno.ENOSYS
-    assert answer(program, READ) == answer(program, CHROOT) == ALLOW
-    assert answer(program, MOUNT) == answer(program, KEYCTL) == refused
-    assert answer(program, CLONE3) == answer(program, 5000) == unknown
-    assert answer(program, CLONE, 17) == answer(program, UNSHARE, 0x200) == ALLOW
+    assert verdict(program, READ) == verdict(program, CHROOT) == ALLOW
+    assert verdict(program, MOUNT) == verdict(program, KEYCTL) == refused
+    assert verdict(program, CLONE3) == verdict(program, 5000) == unknown
+    assert verdict(program, CLONE, 17) == verdict(program, UNSHARE, 0x200) == ALLOW
     for namespace in (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000):
-        assert answer(program, CLONE, namespace | 17) == answer(program, UNSHARE, namespace) == refused
-    assert answer(program, SOCKET, 2) == ALLOW
-    assert answer(program, SOCKET, 40) == ERRNO | errno.EAFNOSUPPORT
-    assert answer(program, 3, architecture=I386) == ALLOW
-    assert answer(program, READ, architecture=OTHER) not in (ALLOW, refused, unknown)
-    assert answer(default_filter(), CHROOT) == refused
+        assert verdict(program, CLONE, namespace | 17) == verdict(program, UNSHARE, namespace) == refused
+    assert verdict(program, SOCKET, 2) == ALLOW
+    assert verdict(program, SOCKET, 40) == ERRNO | errno.EAFNOSUPPORT
+    assert verdict(program, 3, architecture=I386) == ALLOW
+    assert verdict(program, READ, architecture=OTHER) not in (ALLOW, refused, unknown)
+    assert verdict(default_filter(), CHROOT) == refused
     admin = default_filter("CAP_SYS_ADMIN")
-    assert answer(admin, MOUNT) == answer(admin, CLONE3) == answer(admin, UNSHARE, 0x20000) == ALLOW
+    assert verdict(admin, MOUNT) == verdict(admin, CLONE3) == verdict(admin, UNSHARE, 0x20000) == ALLOW
 
 
 @pytest.mark.parametrize("capabilities", [(), DEFAULT_CAPABILITIES, tuple(NUMBERS)], ids=["none", "default", "all"])
@@ -93,7 +93,7 @@ def test_compaction_preserves_verdicts(capabilities: tuple[str, ...], monkeypatc
         for number in numbers:
             for first in (draw.choice(interesting), draw.getrandbits(64), 0x20000):
                 arguments = (first, draw.choice(interesting), draw.getrandbits(64))
-                assert answer(short, number, *arguments, architecture=architecture) == answer(
+                assert verdict(short, number, *arguments, architecture=architecture) == verdict(
                     long, number, *arguments, architecture=architecture
                 ), (architecture, number, arguments)
 
@@ -136,7 +136,7 @@ def test_compaction_preserves_random_profiles(rules: list[dict[str, Any]], defau
     for number in (0, 1, 2, 16, 41, 54, 56, 135, 165, 202, 435, 437, 120, 359, 999):
         for architecture in (X86_64, I386, OTHER):
             arguments = [draw.choice(values) for _ in range(3)]
-            assert answer(short, number, *arguments, architecture=architecture) == answer(
+            assert verdict(short, number, *arguments, architecture=architecture) == verdict(
                 long, number, *arguments, architecture=architecture
             )
 
@@ -208,6 +208,6 @@ def test_invalid_profiles(profile: dict[str, Any], where: str) -> None:
 
 def test_profile_must_be_a_small_json_object() -> None:
     """A profile that is too large, truncated or not an object is rejected."""
-    for text, why in ((" " * (1 << 20), "limit"), ("{", "JSON"), ("[]", "object"), ("[" * 50_000, "JSON")):
-        with pytest.raises(InvalidConfig, match=why):
+    for text, reason in ((" " * (1 << 20), "limit"), ("{", "JSON"), ("[]", "object"), ("[" * 50_000, "JSON")):
+        with pytest.raises(InvalidConfig, match=reason):
             read_profile(text)

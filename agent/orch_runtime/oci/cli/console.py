@@ -22,21 +22,21 @@ def connect_console(path: str) -> int:
     Raises:
         InvalidConfig: The connection failed.
     """
-    folder_fd = -1
+    directory_fd = -1
     try:
-        folder_fd = os.open(os.path.dirname(path) or ".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        directory_fd = os.open(os.path.dirname(path) or ".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
         # Go through the directory's descriptor, because a socket address is limited to 107 bytes.
-        connection.connect(f"/proc/self/fd/{folder_fd}/{os.path.basename(path)}")
+        connection.connect(f"/proc/self/fd/{directory_fd}/{os.path.basename(path)}")
     except OSError as error:
         raise InvalidConfig("--console-socket", f"{path}: {error.strerror}") from error
     finally:
-        if folder_fd >= 0:
-            os.close(folder_fd)
+        if directory_fd >= 0:
+            os.close(directory_fd)
     return connection.detach()
 
 
-def own_console() -> tuple[_socket.socket, int]:
+def console_socketpair() -> tuple[_socket.socket, int]:
     """Creates a socket pair for receiving a terminal, and returns our end and the child's."""
     ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_STREAM)
     return ours, theirs.detach()

@@ -6,7 +6,7 @@ import sys
 
 from orch_runtime.errors import InvalidConfig, WrongState
 from orch_runtime.oci.cgroup import ContainerCgroup
-from orch_runtime.oci.cli.lifecycle import load, preserved, status_of, warn
+from orch_runtime.oci.cli.lifecycle import container_status, load, preserved, warn
 from orch_runtime.oci.lifecycle import update
 from orch_runtime.values import read_json
 
@@ -54,14 +54,14 @@ def _exec_process(arguments: Arguments, config: dict[str, Any]) -> dict[str, Any
 
 def _exec(arguments: Arguments, log: CommandLog) -> int:
     from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time
-    from orch_runtime.oci.config.process import no_effect, read_process_spec  # noqa: PLC0415
+    from orch_runtime.oci.config.process import read_process_spec, unknown_key_warnings  # noqa: PLC0415
     from orch_runtime.oci.exec import ExecRequest, execute_in  # noqa: PLC0415
     from orch_runtime.oci.launch import write_pid_file  # noqa: PLC0415
     from orch_runtime.oci.program import drop_missing_capabilities  # noqa: PLC0415
 
-    kept = preserved(arguments)
+    descriptors = preserved(arguments)
     store, record = load(arguments)
-    status = status_of(store, record)
+    status = container_status(store, record)
     if status == "stopped":
         raise WrongState(f"cannot exec in a stopped container: {record.id}")
     if status == "paused" and not arguments.ignore_paused:
@@ -69,7 +69,7 @@ def _exec(arguments: Arguments, log: CommandLog) -> int:
     config = store.config(record.id)
     unknown: list[str] = []
     process = read_process_spec(_exec_process(arguments, config), unknown=unknown)
-    warn(log, no_effect(unknown))
+    warn(log, unknown_key_warnings(unknown))
     linux = config.get("linux") or {}
     new_kinds = {entry.get("type") for entry in linux.get("namespaces") or () if not entry.get("path")}
     if "user" not in new_kinds:
@@ -77,19 +77,19 @@ def _exec(arguments: Arguments, log: CommandLog) -> int:
     seccomp = None
     seccomp_config = linux.get("seccomp") or {}
     if seccomp_config:
-        from orch_runtime.oci.filter_cache import filter_of  # noqa: PLC0415 -- not every container has a filter
+        from orch_runtime.oci.filter_cache import cached_filter  # noqa: PLC0415 -- not every container has a filter
 
-        seccomp = filter_of(seccomp_config, store.root)
+        seccomp = cached_filter(seccomp_config, store.root)
     ours = None
     console_fd = -1
     if process.terminal and arguments.console_socket:
         console_fd = console.connect_console(arguments.console_socket)
     elif process.terminal and not arguments.detach:
-        ours, console_fd = console.own_console()
+        ours, console_fd = console.console_socketpair()
     elif process.terminal:
         raise InvalidConfig("--tty", "with --detach needs --console-socket")
     request = ExecRequest(
-        process, console_fd, kept, seccomp, seccomp_config, "mount" in new_kinds, arguments.cgroup.strip("/")
+        process, console_fd, descriptors, seccomp, seccomp_config, "mount" in new_kinds, arguments.cgroup.strip("/")
     )
     pid = execute_in(record, request)
     write_pid_file(arguments.pid_file, pid)
@@ -105,9 +105,9 @@ def _exec(arguments: Arguments, log: CommandLog) -> int:
 def _freeze(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     store, record = load(arguments)
     pausing = arguments.command == "pause"
-    status = status_of(store, record)
-    wanted = ("running", "created") if pausing else ("paused",)
-    if status not in wanted:
+    status = container_status(store, record)
+    allowed = ("running", "created") if pausing else ("paused",)
+    if status not in allowed:
         raise WrongState(f"cannot {arguments.command} container {record.id}: it is {status}")
     ContainerCgroup(record.cgroup).freeze(frozen=pausing)
     return 0
@@ -153,4 +153,4 @@ def _update(arguments: Arguments, log: CommandLog) -> int:
     return 0
 
 
-VERBS = {"exec": _exec, "pause": _freeze, "resume": _freeze, "update": _update}
+HANDLERS = {"exec": _exec, "pause": _freeze, "resume": _freeze, "update": _update}

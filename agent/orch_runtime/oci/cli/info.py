@@ -7,7 +7,7 @@ import os
 from orch_runtime.errors import InvalidConfig, WrongState
 from orch_runtime.oci import SPEC_VERSION
 from orch_runtime.oci.cgroup import ContainerCgroup
-from orch_runtime.oci.cli.lifecycle import load, open_store, status_of
+from orch_runtime.oci.cli.lifecycle import container_status, load, open_store
 from orch_runtime.oci.state import oci_state
 from orch_runtime.values import write_json
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def _list(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     store = open_store(arguments)
-    states = [oci_state(record, status_of(store, record)) for record in store.all()]
+    states = [oci_state(record, container_status(store, record)) for record in store.all()]
     if arguments.quiet:
         print("".join(f"{state['id']}\n" for state in states), end="")
     elif arguments.format == "json":
@@ -119,7 +119,7 @@ def _features(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- 
     return 0
 
 
-def _change_for_other_users(config: dict[str, Any]) -> None:
+def _make_rootless(config: dict[str, Any]) -> None:
     """Adapts a config for a non-root user: a user namespace with a single ID, and no resource limits."""
     linux = config["linux"]
     linux["namespaces"].append({"type": "user"})
@@ -143,7 +143,7 @@ def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- comm
     config["root"]["readonly"] = True
     config["hostname"] = "orch"
     if arguments.rootless:
-        _change_for_other_users(config)
+        _make_rootless(config)
     path = f"{arguments.bundle}/config.json"
     try:
         with open(path, "x", encoding="utf-8") as file:
@@ -153,4 +153,4 @@ def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- comm
     return 0
 
 
-VERBS = {"list": _list, "ps": _ps, "events": _events, "features": _features, "spec": _spec}
+HANDLERS = {"list": _list, "ps": _ps, "events": _events, "features": _features, "spec": _spec}

@@ -31,7 +31,7 @@ def load(arguments: Arguments) -> tuple[StateDirectory, ContainerRecord]:
     return store, store.load(arguments.id)
 
 
-def status_of(store: StateDirectory, record: ContainerRecord) -> str:
+def container_status(store: StateDirectory, record: ContainerRecord) -> str:
     """Returns the container's status, including `paused`."""
     status = store.status(record)
     return "paused" if status == "running" and ContainerCgroup(record.cgroup).frozen() else status
@@ -89,7 +89,7 @@ def _create(arguments: Arguments, log: CommandLog) -> int:
 
 def _run(arguments: Arguments, log: CommandLog) -> int:
     from orch_runtime.oci.cli import console  # noqa: PLC0415 -- start-up time
-    from orch_runtime.oci.launch import Launcher, end_child, read_config  # noqa: PLC0415
+    from orch_runtime.oci.launch import Launcher, kill_child, read_config  # noqa: PLC0415
 
     store = open_store(arguments)
     request = _request(arguments)
@@ -99,7 +99,7 @@ def _run(arguments: Arguments, log: CommandLog) -> int:
     elif not arguments.detach:
         process = read_config(request.config_path)[0].get("process")
         if isinstance(process, dict) and process.get("terminal") is True:
-            ours, console_fd = console.own_console()
+            ours, console_fd = console.console_socketpair()
             request = replace(request, console=console_fd)
     launcher = Launcher(store, request)
     try:
@@ -107,10 +107,10 @@ def _run(arguments: Arguments, log: CommandLog) -> int:
     finally:
         warn(log, launcher.warnings)
     try:
-        warn(log, start(store, record, wait_for_word=arguments.detach))
+        warn(log, start(store, record, wait_for_ready=arguments.detach))
     except StartFailed:
-        end_child(record.pid)
-        if os.path.exists(store.folder(record.id)):
+        kill_child(record.pid)
+        if os.path.exists(store.directory(record.id)):
             warn(log, delete(store, record, force=True))
         raise
     if arguments.detach:
@@ -133,7 +133,7 @@ def _start(arguments: Arguments, log: CommandLog) -> int:
 
 def _state(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     store, record = load(arguments)
-    print(write_json(oci_state(record, status_of(store, record)), "  "))
+    print(write_json(oci_state(record, container_status(store, record)), "  "))
     return 0
 
 
@@ -169,4 +169,4 @@ def _delete(arguments: Arguments, log: CommandLog) -> int:
     return 0
 
 
-VERBS = {"create": _create, "run": _run, "start": _start, "state": _state, "kill": _kill, "delete": _delete}
+HANDLERS = {"create": _create, "run": _run, "start": _start, "state": _state, "kill": _kill, "delete": _delete}

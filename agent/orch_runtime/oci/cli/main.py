@@ -13,7 +13,7 @@ from orch_kernel import KernelError
 from orch_runtime.errors import RuntimeFailure, StartFailed
 from orch_runtime.oci import SPEC_VERSION
 from orch_runtime.oci.cli import CommandLog
-from orch_runtime.oci.cli.options import WrongUsage, parse, usage
+from orch_runtime.oci.cli.options import InvalidUsageError, parse, usage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,29 +24,29 @@ if TYPE_CHECKING:
 _VERSION = f"orch-runtime version 0.1.0\nspec: {SPEC_VERSION}\n"
 
 
-def _verb(command: str) -> Callable[[Arguments, CommandLog], int]:
+def _load_handler(command: str) -> Callable[[Arguments, CommandLog], int]:
     """Returns a command's handler, importing only the module that defines it."""
     if command in ("exec", "pause", "resume", "update"):
-        from orch_runtime.oci.cli.control import VERBS  # noqa: PLC0415
+        from orch_runtime.oci.cli.control import HANDLERS  # noqa: PLC0415
     elif command in ("list", "ps", "events", "features", "spec"):
-        from orch_runtime.oci.cli.info import VERBS  # noqa: PLC0415
+        from orch_runtime.oci.cli.info import HANDLERS  # noqa: PLC0415
     else:
-        from orch_runtime.oci.cli.lifecycle import VERBS  # noqa: PLC0415
-    return VERBS[command]
+        from orch_runtime.oci.cli.lifecycle import HANDLERS  # noqa: PLC0415
+    return HANDLERS[command]
 
 
-def main(words: Sequence[str]) -> int:
+def main(argv: Sequence[str]) -> int:
     """Runs one command of the OCI command line."""
     try:
-        arguments = parse(words)
-    except WrongUsage as error:
+        arguments = parse(argv)
+    except InvalidUsageError as error:
         sys.stderr.write(f"orch-runtime: {error} (see orch-runtime --help)\n")
         return 2
     if arguments.help or (not arguments.command and arguments.version):
         sys.stdout.write(usage(arguments.command) if arguments.help else _VERSION)
         return 0
-    folder = os.path.dirname(arguments.log) or "."
-    if arguments.log and not os.access(arguments.log if os.path.exists(arguments.log) else folder, os.W_OK):
+    directory = os.path.dirname(arguments.log) or "."
+    if arguments.log and not os.access(arguments.log if os.path.exists(arguments.log) else directory, os.W_OK):
         sys.stderr.write(f"orch-runtime: --log {arguments.log}: not writable; check that its directory exists\n")
         return 1
     return _run(arguments, CommandLog(arguments.log, arguments.log_format))
@@ -54,7 +54,7 @@ def main(words: Sequence[str]) -> int:
 
 def _run(arguments: Arguments, log: CommandLog) -> int:
     try:
-        return _verb(arguments.command)(arguments, log)
+        return _load_handler(arguments.command)(arguments, log)
     except StartFailed as failure:
         log.write("error", str(failure))
         return failure.exit_code

@@ -12,19 +12,19 @@ if TYPE_CHECKING:
 
 DEFAULT_ROOT = "/run/orch-runtime"
 # Flag types: boolean, string, integer, repeated string and repeated integer.
-YES, TEXT, NUMBER, TEXTS, NUMBERS = "yes", "text", "number", "texts", "numbers"
+BOOLEAN, TEXT, NUMBER, TEXTS, NUMBERS = "yes", "text", "number", "texts", "numbers"
 
 GLOBAL: tuple[Flag, ...] = (
     ("root", "", TEXT, "", f"state directory (default {DEFAULT_ROOT}, or under XDG_RUNTIME_DIR if not root)"),
     ("log", "", TEXT, "", "file for errors and warnings"),
     ("log-format", "", TEXT, "text", "text or json"),
-    ("debug", "", YES, False, "ignored; there is no debug output"),
-    ("systemd-cgroup", "", YES, False, "ignored; cgroups are created directly, outside systemd's slices"),
+    ("debug", "", BOOLEAN, False, "ignored; there is no debug output"),
+    ("systemd-cgroup", "", BOOLEAN, False, "ignored; cgroups are created directly, outside systemd's slices"),
     ("cgroup-manager", "", TEXT, "cgroupfs", "cgroupfs, or disabled to run without a cgroup"),
     ("rootless", "", TEXT, "auto", "ignored; accepted for compatibility with runc"),
     ("criu", "", TEXT, "", "ignored; checkpoints are not supported"),
-    ("version", "v", YES, False, "show the version"),
-    ("help", "h", YES, False, "show this help"),
+    ("version", "v", BOOLEAN, False, "show the version"),
+    ("help", "h", BOOLEAN, False, "show this help"),
 )
 _CREATE: tuple[Flag, ...] = (
     ("bundle", "b", TEXT, ".", "directory that contains config.json (default: .)"),
@@ -32,16 +32,16 @@ _CREATE: tuple[Flag, ...] = (
     ("pid-file", "", TEXT, "", "write the container's PID to this file"),
     ("console-socket", "", TEXT, "", "Unix socket that receives the terminal"),
     ("preserve-fds", "", NUMBER, 0, "number of extra descriptors to pass, starting at 3"),
-    ("no-pivot", "", YES, False, "do not use pivot_root (for a rootfs on a ramdisk)"),
-    ("no-new-keyring", "", YES, False, "ignored; a new keyring is never created"),
+    ("no-pivot", "", BOOLEAN, False, "do not use pivot_root (for a rootfs on a ramdisk)"),
+    ("no-new-keyring", "", BOOLEAN, False, "ignored; a new keyring is never created"),
 )
 _EXEC: tuple[Flag, ...] = (
     ("process", "p", TEXT, "", "JSON file with an OCI process"),
     ("pid-file", "", TEXT, "", "write the command's PID to this file"),
     ("console-socket", "", TEXT, "", "Unix socket that receives the terminal"),
     ("preserve-fds", "", NUMBER, 0, "number of extra descriptors to pass, starting at 3"),
-    ("detach", "d", YES, False, "do not wait for the command to exit"),
-    ("tty", "t", YES, False, "allocate a terminal"),
+    ("detach", "d", BOOLEAN, False, "do not wait for the command to exit"),
+    ("tty", "t", BOOLEAN, False, "allocate a terminal"),
     ("user", "u", TEXT, "", "UID or UID:GID"),
     ("additional-gids", "g", NUMBERS, (), "supplementary group IDs"),
     ("cwd", "", TEXT, "", "working directory"),
@@ -49,9 +49,9 @@ _EXEC: tuple[Flag, ...] = (
     ("cap", "c", TEXTS, (), "capability to add"),
     ("apparmor", "", TEXT, "", "AppArmor profile"),
     ("process-label", "", TEXT, "", "SELinux label"),
-    ("no-new-privs", "", YES, False, "set no_new_privs"),
+    ("no-new-privs", "", BOOLEAN, False, "set no_new_privs"),
     ("cgroup", "", TEXT, "", "run in this child of the container's cgroup"),
-    ("ignore-paused", "", YES, False, "allow a paused container; the command runs once it is resumed"),
+    ("ignore-paused", "", BOOLEAN, False, "allow a paused container; the command runs once it is resumed"),
 )
 _UPDATE: tuple[Flag, ...] = (
     ("resources", "r", TEXT, "", "JSON file with OCI resources, - for standard input"),
@@ -79,21 +79,25 @@ COMMANDS: dict[str, tuple[str, tuple[str, ...], tuple[Flag, ...]]] = {
         ("id",),
         (
             *_CREATE,
-            ("detach", "d", YES, False, "do not wait"),
-            ("keep", "", YES, False, "do not delete the container when it exits"),
-            ("no-subreaper", "", YES, False, "ignored; the runtime never acts as a subreaper"),
+            ("detach", "d", BOOLEAN, False, "do not wait"),
+            ("keep", "", BOOLEAN, False, "do not delete the container when it exits"),
+            ("no-subreaper", "", BOOLEAN, False, "ignored; the runtime never acts as a subreaper"),
         ),
     ),
     "start": ("start a created container", ("id",), ()),
     "state": ("print the OCI state of a container", ("id",), ()),
-    "kill": ("send a signal", ("id", "[signal]"), (("all", "a", YES, False, "signal all processes in the container"),)),
+    "kill": (
+        "send a signal",
+        ("id", "[signal]"),
+        (("all", "a", BOOLEAN, False, "signal all processes in the container"),),
+    ),
     "delete": (
         "delete a container",
         ("id",),
-        (("force", "f", YES, False, "kill it if it is running; succeed if it does not exist"),),
+        (("force", "f", BOOLEAN, False, "kill it if it is running; succeed if it does not exist"),),
     ),
     "exec": ("run a command in a container", ("id", "..."), _EXEC),
-    "list": ("list containers", (), (_FORMAT, ("quiet", "q", YES, False, "print only IDs"))),
+    "list": ("list containers", (), (_FORMAT, ("quiet", "q", BOOLEAN, False, "print only IDs"))),
     "ps": ("list the processes of a container", ("id", "..."), (_FORMAT,)),
     "pause": ("pause a container", ("id",), ()),
     "resume": ("resume a paused container", ("id",), ()),
@@ -101,21 +105,27 @@ COMMANDS: dict[str, tuple[str, tuple[str, ...], tuple[Flag, ...]]] = {
     "events": (
         "print resource usage and OOM events as JSON",
         ("id",),
-        (("stats", "", YES, False, "print usage once and exit"), ("interval", "", TEXT, "5s", "time between samples")),
+        (
+            ("stats", "", BOOLEAN, False, "print usage once and exit"),
+            ("interval", "", TEXT, "5s", "time between samples"),
+        ),
     ),
     "features": ("print the supported features as JSON", (), ()),
     "spec": (
         "write a default config.json",
         (),
-        (("bundle", "b", TEXT, ".", "folder"), ("rootless", "", YES, False, "generate a config for a non-root user")),
+        (
+            ("bundle", "b", TEXT, ".", "directory"),
+            ("rootless", "", BOOLEAN, False, "generate a config for a non-root user"),
+        ),
     ),
 }
 
 # Engines run `checkpoint --help` to detect whether a runtime supports these commands.
-_LEFT_OUT = ("checkpoint", "restore")
+_UNSUPPORTED_COMMANDS = ("checkpoint", "restore")
 
 
-class WrongUsage(Exception):  # noqa: N818 -- named like the classes in errors.py
+class InvalidUsageError(Exception):
     """An invalid command line."""
 
 
@@ -136,21 +146,21 @@ def _number(name: str, text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        raise WrongUsage(f"--{name}: {text!r} is not a number") from None
+        raise InvalidUsageError(f"--{name}: {text!r} is not a number") from None
 
 
-def _take(arguments: Arguments, flag: Flag, value: str | None, rest: list[str]) -> None:
+def _set_flag(arguments: Arguments, flag: Flag, value: str | None, rest: list[str]) -> None:
     """Sets a flag from the value after `=`, or from the next argument."""
     name, _, kind, _, _ = flag
     key = name.replace("-", "_")
-    if kind == YES:
+    if kind == BOOLEAN:
         if value not in (None, "true", "false"):
-            raise WrongUsage(f"--{name} must be true or false, not {value!r}")
+            raise InvalidUsageError(f"--{name} must be true or false, not {value!r}")
         vars(arguments)[key] = value != "false"
         return
     if value is None:
         if not rest:
-            raise WrongUsage(f"--{name} needs a value")
+            raise InvalidUsageError(f"--{name} needs a value")
         value = rest.pop(0)
     if kind in (TEXTS, NUMBERS):
         entry: object = value if kind == TEXTS else _number(name, value)
@@ -159,84 +169,84 @@ def _take(arguments: Arguments, flag: Flag, value: str | None, rest: list[str]) 
         vars(arguments)[key] = value if kind == TEXT else _number(name, value)
 
 
-def _take_word(arguments: Arguments, flags: Sequence[Flag], word: str, rest: list[str]) -> None:
+def _parse_flag(arguments: Arguments, flags: Sequence[Flag], word: str, rest: list[str]) -> None:
     """Parses one option: `--name`, `--name=value`, `-x`, `-xvalue` or `-xy`."""
     if word.startswith("--"):
         name, equals, value = word[2:].partition("=")
         for flag in flags:
             if flag[0] == name:
-                _take(arguments, flag, value if equals else None, rest)
+                _set_flag(arguments, flag, value if equals else None, rest)
                 return
-        raise WrongUsage(f"unknown flag --{name}")
+        raise InvalidUsageError(f"unknown flag --{name}")
     letters = word[1:]
     while letters:
         found = next((flag for flag in flags if flag[1] == letters[0]), None)
         if found is None:
-            raise WrongUsage(f"unknown flag -{letters[0]}")
+            raise InvalidUsageError(f"unknown flag -{letters[0]}")
         letters = letters[1:]
-        if found[2] == YES:
-            _take(arguments, found, None, rest)
+        if found[2] == BOOLEAN:
+            _set_flag(arguments, found, None, rest)
         else:
-            _take(arguments, found, letters.removeprefix("=") or None, rest)
+            _set_flag(arguments, found, letters.removeprefix("=") or None, rest)
             return
 
 
-def parse(words: Sequence[str]) -> Arguments:
+def parse(argv: Sequence[str]) -> Arguments:
     """Parses a command line.
 
     Raises:
-        WrongUsage: The command line is invalid.
+        InvalidUsageError: The command line is invalid.
     """
-    rest = list(words)
+    rest = list(argv)
     overall = Arguments("", GLOBAL)
     while rest and rest[0].startswith("-") and rest[0] != "-":
-        _take_word(overall, GLOBAL, rest.pop(0), rest)
+        _parse_flag(overall, GLOBAL, rest.pop(0), rest)
     if overall.version or overall.help:
         return overall
     if overall.log_format not in ("text", "json"):
-        raise WrongUsage(f"--log-format must be text or json, not {overall.log_format!r}")
+        raise InvalidUsageError(f"--log-format must be text or json, not {overall.log_format!r}")
     if not rest:
-        raise WrongUsage(f"missing command; use one of {', '.join(COMMANDS)}")
+        raise InvalidUsageError(f"missing command; use one of {', '.join(COMMANDS)}")
     command = rest.pop(0)
-    if command in _LEFT_OUT:
-        raise WrongUsage(f"{command} is not supported by this runtime")
+    if command in _UNSUPPORTED_COMMANDS:
+        raise InvalidUsageError(f"{command} is not supported by this runtime")
     if command not in COMMANDS:
-        raise WrongUsage(f"unknown command {command!r}; use one of {', '.join(COMMANDS)}")
+        raise InvalidUsageError(f"unknown command {command!r}; use one of {', '.join(COMMANDS)}")
     _, names, flags = COMMANDS[command]
-    flags = (*flags, ("help", "h", YES, False, "show this help"))
+    flags = (*flags, ("help", "h", BOOLEAN, False, "show this help"))
     arguments = Arguments(command, flags)
     vars(arguments).update({key: found for key, found in vars(overall).items() if key not in vars(arguments)})
-    _take_rest(arguments, names, flags, rest)
+    _parse_command(arguments, names, flags, rest)
     return arguments
 
 
-def _take_rest(arguments: Arguments, names: Sequence[str], flags: Sequence[Flag], rest: list[str]) -> None:
+def _parse_command(arguments: Arguments, names: Sequence[str], flags: Sequence[Flag], rest: list[str]) -> None:
     """Parses a command's flags and positional arguments in any order, until `...` collects the rest."""
-    given: list[str] = []
+    positional: list[str] = []
     only_names = False
-    most = names.index("...") if "..." in names else -1
-    while rest and len(given) != most:
+    max_positional = names.index("...") if "..." in names else -1
+    while rest and len(positional) != max_positional:
         word = rest.pop(0)
         if word == "--" and not only_names:
             only_names = True
         elif word.startswith("-") and word != "-" and not only_names:
-            _take_word(arguments, flags, word, rest)
+            _parse_flag(arguments, flags, word, rest)
         else:
-            given.append(word)
+            positional.append(word)
     if arguments.help:
         return
-    if most >= 0:
+    if max_positional >= 0:
         vars(arguments)["args"] = rest[1:] if rest[:1] == ["--"] else rest
-    wanted = [name for name in names if name != "..."]
-    if len(given) > len(wanted):
-        raise WrongUsage(f"unexpected argument {given[len(wanted)]!r}")
-    needed = [name for name in wanted if not name.startswith("[")]
-    if len(given) < len(needed):
-        raise WrongUsage(f"{needed[len(given)]} is missing")
-    for position, name in enumerate(wanted):
-        vars(arguments)[name.strip("[]")] = given[position] if position < len(given) else ""
+    expected = [name for name in names if name != "..."]
+    if len(positional) > len(expected):
+        raise InvalidUsageError(f"unexpected argument {positional[len(expected)]!r}")
+    needed = [name for name in expected if not name.startswith("[")]
+    if len(positional) < len(needed):
+        raise InvalidUsageError(f"{needed[len(positional)]} is missing")
+    for position, name in enumerate(expected):
+        vars(arguments)[name.strip("[]")] = positional[position] if position < len(positional) else ""
     if vars(arguments).get("format", "table") not in ("table", "json"):
-        raise WrongUsage(f"--format must be table or json, not {arguments.format!r}")
+        raise InvalidUsageError(f"--format must be table or json, not {arguments.format!r}")
 
 
 def usage(command: str) -> str:
@@ -250,7 +260,7 @@ def usage(command: str) -> str:
         lines += [f"  {name:<24}{entry[0]}" for name, entry in COMMANDS.items()]
         lines.append("")
     for name, short, kind, _, help_text in flags:
-        value = "" if kind == YES else f" {kind.upper().rstrip('S')}"
+        value = "" if kind == BOOLEAN else f" {kind.upper().rstrip('S')}"
         left = f"-{short}, --{name}{value}" if short else f"    --{name}{value}"
         lines.append(f"  {left:<28}{help_text}" if len(left) < 28 else f"  {left}\n{'':30}{help_text}")
     return "\n".join(lines) + "\n"

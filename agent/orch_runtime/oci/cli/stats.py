@@ -41,16 +41,16 @@ def _processors(text: str) -> list[int]:
     return found
 
 
-def _cpuset_v1(folder: str) -> dict[str, Any]:
-    sets: dict[str, Any] = {name: _processors(read_file(f"{folder}/cpuset.{name}")) for name in ("cpus", "mems")}
-    return {**sets, **{name: read_number(f"{folder}/cpuset.{name}") for name in _CPUSET_NUMBERS}}
+def _cpuset_v1(directory: str) -> dict[str, Any]:
+    sets: dict[str, Any] = {name: _processors(read_file(f"{directory}/cpuset.{name}")) for name in ("cpus", "mems")}
+    return {**sets, **{name: read_number(f"{directory}/cpuset.{name}") for name in _CPUSET_NUMBERS}}
 
 
-def _block_v1(folder: str) -> dict[str, Any]:
+def _block_v1(directory: str) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, file in _BLOCK_FILES.items():
         entries = []
-        for line in read_file(f"{folder}/{file}").splitlines():
+        for line in read_file(f"{directory}/{file}").splitlines():
             fields = line.split()
             if len(fields) == 3:
                 major, _, minor = fields[0].partition(":")
@@ -59,10 +59,10 @@ def _block_v1(folder: str) -> dict[str, Any]:
     return found
 
 
-def _block_v2(folder: str) -> dict[str, Any]:
+def _block_v2(directory: str) -> dict[str, Any]:
     sizes: list[dict[str, Any]] = []
     counts: list[dict[str, Any]] = []
-    for line in read_file(f"{folder}/io.stat").splitlines():
+    for line in read_file(f"{directory}/io.stat").splitlines():
         device, *fields = line.split()
         major, _, minor = device.partition(":")
         values = dict(field.partition("=")[::2] for field in fields)
@@ -73,53 +73,53 @@ def _block_v2(folder: str) -> dict[str, Any]:
     return {"ioServiceBytesRecursive": sizes, "ioServicedRecursive": counts}
 
 
-def _memory_part(folder: str, prefix: str) -> dict[str, int]:
+def _memory_part(directory: str, prefix: str) -> dict[str, int]:
     return {
-        "limit": read_number(f"{folder}/{prefix}.limit_in_bytes"),
-        "usage": read_number(f"{folder}/{prefix}.usage_in_bytes"),
-        "max": read_number(f"{folder}/{prefix}.max_usage_in_bytes"),
-        "failcnt": read_number(f"{folder}/{prefix}.failcnt"),
+        "limit": read_number(f"{directory}/{prefix}.limit_in_bytes"),
+        "usage": read_number(f"{directory}/{prefix}.usage_in_bytes"),
+        "max": read_number(f"{directory}/{prefix}.max_usage_in_bytes"),
+        "failcnt": read_number(f"{directory}/{prefix}.failcnt"),
     }
 
 
-def _memory_v1(folder: str) -> dict[str, Any]:
-    raw = read_table(f"{folder}/memory.stat")
+def _memory_v1(directory: str) -> dict[str, Any]:
+    raw = read_table(f"{directory}/memory.stat")
     parts = {
-        name: _memory_part(folder, prefix)
+        name: _memory_part(directory, prefix)
         for name, prefix in _MEMORY_PARTS.items()
-        if os.path.exists(f"{folder}/{prefix}.usage_in_bytes")
+        if os.path.exists(f"{directory}/{prefix}.usage_in_bytes")
     }
     return {"cache": raw.get("cache", 0), **parts, "raw": raw}
 
 
-def _memory_v2(folder: str) -> dict[str, Any]:
-    raw = read_table(f"{folder}/memory.stat")
-    events = read_table(f"{folder}/memory.events")
+def _memory_v2(directory: str) -> dict[str, Any]:
+    raw = read_table(f"{directory}/memory.stat")
+    events = read_table(f"{directory}/memory.events")
 
     def part(prefix: str, failures: int) -> dict[str, int]:
-        limit = read_number(f"{folder}/{prefix}.max")
-        peak = read_number(f"{folder}/{prefix}.peak")
-        usage = read_number(f"{folder}/{prefix}.current")
+        limit = read_number(f"{directory}/{prefix}.max")
+        peak = read_number(f"{directory}/{prefix}.peak")
+        usage = read_number(f"{directory}/{prefix}.current")
         return {"limit": (1 << 64) - 1 if limit < 0 else limit, "usage": usage, "max": peak, "failcnt": failures}
 
-    swap = part("memory.swap", read_table(f"{folder}/memory.swap.events").get("max", 0))
+    swap = part("memory.swap", read_table(f"{directory}/memory.swap.events").get("max", 0))
     return {"cache": raw.get("file", 0), "usage": part("memory", events.get("max", 0)), "swap": swap, "raw": raw}
 
 
-def _hugetlb(folder: str, version: int) -> dict[str, Any]:
+def _hugetlb(directory: str, version: int) -> dict[str, Any]:
     found = {}
     usage, peak, failures = (
         ("usage_in_bytes", "max_usage_in_bytes", "failcnt") if version == 1 else ("current", "max", "events")
     )
-    for name in sorted(os.listdir(folder)) if folder and os.path.isdir(folder) else ():
+    for name in sorted(os.listdir(directory)) if directory and os.path.isdir(directory) else ():
         kind, _, rest = name.partition(".")
         size, _, what = rest.partition(".")
         if kind == "hugetlb" and what == usage:
-            place = f"{folder}/hugetlb.{size}"
+            mount_point = f"{directory}/hugetlb.{size}"
             found[size] = {
-                "usage": read_number(f"{place}.{usage}"),
-                "max": read_number(f"{place}.{peak}") if version == 1 else 0,
-                "failcnt": read_number(f"{place}.{failures}"),
+                "usage": read_number(f"{mount_point}.{usage}"),
+                "max": read_number(f"{mount_point}.{peak}") if version == 1 else 0,
+                "failcnt": read_number(f"{mount_point}.{failures}"),
             }
     return found
 
@@ -156,15 +156,15 @@ def stats_document(container_id: str, pid: int, cgroup: ContainerCgroup) -> dict
         "pids": {"current": usage.get("pids_current", 0), "limit": usage.get("pids_limit", 0)},
     }
     if version == 1:
-        account, cpuset, memory, block = (cgroup.folder(name) for name in ("cpuacct", "cpuset", "memory", "blkio"))
+        account, cpuset, memory, block = (cgroup.directory(name) for name in ("cpuacct", "cpuset", "memory", "blkio"))
         cpu["percpu"] = _numbers(f"{account}/cpuacct.usage_percpu") if account else []
         data["cpuset"] = _cpuset_v1(cpuset) if cpuset else {}
         data["memory"] = _memory_v1(memory) if memory else {}
         data["blkio"] = _block_v1(block) if block else {}
     elif version == 2:
-        data["memory"], data["blkio"] = _memory_v2(cgroup.folder("")), _block_v2(cgroup.folder(""))
+        data["memory"], data["blkio"] = _memory_v2(cgroup.directory("")), _block_v2(cgroup.directory(""))
     else:
         data["memory"] = {"usage": {"usage": usage.get("memory_usage_bytes", 0)}}
-    data["hugetlb"] = _hugetlb(cgroup.folder("hugetlb"), version)
+    data["hugetlb"] = _hugetlb(cgroup.directory("hugetlb"), version)
     data["network_interfaces"] = _network(pid)
     return {"type": "stats", "id": container_id, "data": data}

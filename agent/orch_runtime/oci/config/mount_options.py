@@ -35,7 +35,7 @@ _ATTRIBUTES: dict[str, tuple[int, bool]] = {
 }
 _ATIME_OPTIONS = {"relatime", "noatime", "strictatime"}
 _PROPAGATION = {"shared": 1 << 20, "slave": 1 << 19, "private": 1 << 18, "unbindable": 1 << 17}
-_NO_MEANING = {"defaults", "newinstance", "async", "silent", "loud", "nolazytime", "nomand", "noiversion", "user"}
+_IGNORED_OPTIONS = {"defaults", "newinstance", "async", "silent", "loud", "nolazytime", "nomand", "noiversion", "user"}
 
 
 @value
@@ -125,7 +125,7 @@ def read_mount(reader: ConfigReader, bundle: str) -> OciMount:  # noqa: PLR0912 
             idmap, _, maps = option.partition("=")
             if maps:
                 uid_maps, gid_maps = _inline_maps(reader, maps)
-        elif option not in _NO_MEANING:
+        elif option not in _IGNORED_OPTIONS:
             key, _, value = option.partition("=")
             options.append((key, value.strip('"')))
     if reader.has("uidMappings") or reader.has("gidMappings"):
@@ -156,5 +156,5 @@ def known_options() -> list[str]:
     """Returns the options that apply to every file system type."""
     recursive = [f"r{name}" for name in (*_ATTRIBUTES, *_PROPAGATION)]
     return sorted(
-        {"bind", "rbind", "tmpcopyup", "idmap", "ridmap", *_ATTRIBUTES, *_PROPAGATION, *recursive, *_NO_MEANING}
+        {"bind", "rbind", "tmpcopyup", "idmap", "ridmap", *_ATTRIBUTES, *_PROPAGATION, *recursive, *_IGNORED_OPTIONS}
     )

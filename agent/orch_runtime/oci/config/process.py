@@ -21,7 +21,7 @@ _SCHEDULING = ("scheduler", "ioPriority", "execCPUAffinity")
 class ProcessSpec:
     """A process plan, plus the settings that only the OCI command supports.
 
-    `first_processors` is the CPU affinity before joining the cgroup and `processors` the affinity afterwards. An empty
+    `initial_cpus` is the CPU affinity before joining the cgroup and `cpus` the affinity afterwards. An empty
     set leaves the affinity unchanged.
     """
 
@@ -34,28 +34,28 @@ class ProcessSpec:
     selinux_label: str
     io_priority: int | None
     scheduler: SchedulingAttributes | None
-    first_processors: frozenset[int]
-    processors: frozenset[int]
+    initial_cpus: frozenset[int]
+    cpus: frozenset[int]
 
 
 def _scheduling(process: ConfigReader) -> dict[str, Any]:
     if not any(process.has(key) for key in _SCHEDULING):
         nothing: frozenset[int] = frozenset()
-        return {"io_priority": None, "scheduler": None, "first_processors": nothing, "processors": nothing}
+        return {"io_priority": None, "scheduler": None, "initial_cpus": nothing, "cpus": nothing}
     from orch_runtime.oci.config import scheduling  # noqa: PLC0415 -- rarely needed
 
     affinity = process.reader("execCPUAffinity")
     found = {
         "io_priority": scheduling.read_io_priority(process),
         "scheduler": scheduling.read_scheduler(process),
-        "first_processors": scheduling.read_numbers(affinity, "initial"),
-        "processors": scheduling.read_numbers(affinity, "final"),
+        "initial_cpus": scheduling.read_numbers(affinity, "initial"),
+        "cpus": scheduling.read_numbers(affinity, "final"),
     }
     affinity.finish()
     return found
 
 
-def no_effect(unknown: Sequence[str]) -> list[str]:
+def unknown_key_warnings(unknown: Sequence[str]) -> list[str]:
     """Returns a warning for each unknown config key."""
     return [f"{key} is not known to this runtime and has no effect" for key in unknown]
 

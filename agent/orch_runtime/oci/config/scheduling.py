@@ -37,7 +37,7 @@ MEMORY_MODES = {
     "MPOL_PREFERRED_MANY": 5, "MPOL_WEIGHTED_INTERLEAVE": 6,
 }  # fmt: skip
 MEMORY_FLAGS = {"MPOL_F_NUMA_BALANCING": 1 << 13, "MPOL_F_RELATIVE_NODES": 1 << 14, "MPOL_F_STATIC_NODES": 1 << 15}
-_MOST_NUMBERS = 4096
+_MAX_CPUS_OR_NODES = 4096
 _MAX_TIME_NS = (1 << 64) - 1
 
 
@@ -73,9 +73,9 @@ def read_numbers(reader: ConfigReader, key: str) -> frozenset[int]:
     for part in text.split(",") if text else ():
         low, dash, high = part.strip().partition("-")
         last = high if dash else low
-        if not (low.isdigit() and last.isdigit() and int(low) <= int(last) < _MOST_NUMBERS):
+        if not (low.isdigit() and last.isdigit() and int(low) <= int(last) < _MAX_CPUS_OR_NODES):
             raise reader.fail(
-                key, f"{part!r} in {text!r} is not a number or a range such as 0-3 (below {_MOST_NUMBERS})"
+                key, f"{part!r} in {text!r} is not a number or a range such as 0-3 (below {_MAX_CPUS_OR_NODES})"
             )
         found.update(range(int(low), int(last) + 1))
     return frozenset(found)
@@ -167,7 +167,7 @@ def set_scheduler(scheduler: SchedulingAttributes) -> None:
 
 def set_memory_policy(policy: MemoryPolicy) -> None:
     """Sets the NUMA memory policy of this process, which is preserved across execve."""
-    mask = calls.create_string_buffer(policy.nodes.to_bytes(_MOST_NUMBERS // 8, "little"), _MOST_NUMBERS // 8)
+    mask = calls.create_string_buffer(policy.nodes.to_bytes(_MAX_CPUS_OR_NODES // 8, "little"), _MAX_CPUS_OR_NODES // 8)
     longest = policy.nodes.bit_length() + 1 if policy.nodes else 0
     address = calls.addressof(mask) if policy.nodes else 0
     if _set_mempolicy(_SYS_SET_MEMPOLICY, policy.mode, address, longest) < 0:

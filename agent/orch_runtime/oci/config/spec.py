@@ -157,10 +157,10 @@ def _network_devices(linux: ConfigReader, kinds: frozenset[str]) -> tuple[tuple[
         device = devices.reader(name)
         inside = device.text("name", "") or name
         device.finish()
-        for given in (name, inside):
+        for candidate in (name, inside):
             # include/uapi/linux/if.h, IFNAMSIZ; net/core/dev.c, dev_valid_name
-            if not 0 < len(given.encode()) < 16 or given in (".", "..") or set(given) & set("/: \t\n"):
-                raise devices.fail(name, f"{given!r} is not a valid network device name")
+            if not 0 < len(candidate.encode()) < 16 or candidate in (".", "..") or set(candidate) & set("/: \t\n"):
+                raise devices.fail(name, f"{candidate!r} is not a valid network device name")
         found.append((name, inside))
     if found and "network" not in kinds:
         raise linux.fail("netDevices", "needs a network namespace")

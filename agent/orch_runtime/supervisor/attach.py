@@ -17,24 +17,24 @@ from orch_runtime.supervisor.logs import AttachedClient
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
-    from orch_runtime.supervisor.engine import Supervisor
+    from orch_runtime.supervisor.core import Supervisor
 
-MAX_LISTENERS = 64
+MAX_ATTACHED_CLIENTS = 64
 _PREFIX = "attach:"
 
 
-def _listen(engine: Supervisor, container: Container, name: str, descriptors: list[int]) -> None:
+def _add_client(supervisor: Supervisor, container: Container, name: str, descriptors: list[int]) -> None:
     log = container.log
     assert log is not None
 
-    def gone(listener: AttachedClient) -> None:
-        log.listeners.remove(listener)
-        engine.store.drop(name)
+    def on_close(client: AttachedClient) -> None:
+        log.clients.remove(client)
+        supervisor.store.drop(name)
 
-    log.listeners.append(AttachedClient(engine.loop, descriptors, gone))
+    log.clients.append(AttachedClient(supervisor.loop, descriptors, on_close))
 
 
-def attach(engine: Supervisor, container: Container, descriptors: list[int]) -> dict[str, object]:
+def attach(supervisor: Supervisor, container: Container, descriptors: list[int]) -> dict[str, object]:
     """Attaches a client that sent [socket, stdout, stderr]. The container's input, if any, is sent over the socket.
 
     Raises:
@@ -48,11 +48,13 @@ def attach(engine: Supervisor, container: Container, descriptors: list[int]) -> 
         raise WrongState(f"container {container.id} has exited")
     if container.log is None:
         raise WrongState(f"cannot attach to container {container.id}: its output is discarded (no logging)")
-    if len(container.log.listeners) >= MAX_LISTENERS:
-        raise SupervisorRefused(f"container {container.id} already has {MAX_LISTENERS} attached clients; detach one")
+    if len(container.log.clients) >= MAX_ATTACHED_CLIENTS:
+        raise SupervisorRefused(
+            f"container {container.id} already has {MAX_ATTACHED_CLIENTS} attached clients; detach one"
+        )
     name = f"{_PREFIX}{container.id}:{os.urandom(6).hex()}"
-    engine.store.put(name, descriptors[1:])
-    _listen(engine, container, name, [os.dup(fd) for fd in descriptors[1:]])
+    supervisor.store.put(name, descriptors[1:])
+    _add_client(supervisor, container, name, [os.dup(fd) for fd in descriptors[1:]])
     if container.input_fd >= 0:
         connection = socket.socket(fileno=os.dup(descriptors[0]))
         with connection:
@@ -60,9 +62,9 @@ def attach(engine: Supervisor, container: Container, descriptors: list[int]) -> 
     return {"stdin": container.has_stdin, "terminal": container.has_terminal}
 
 
-def restore(engine: Supervisor) -> None:
+def restore(supervisor: Supervisor) -> None:
     """Restores the attachments that existed when the previous supervisor exited."""
-    for name in [entry for entry in engine.store.restored if entry.startswith(_PREFIX)]:
-        container = engine.containers.get(name.removeprefix(_PREFIX).rpartition(":")[0])
+    for name in [entry for entry in supervisor.store.restored if entry.startswith(_PREFIX)]:
+        container = supervisor.containers.get(name.removeprefix(_PREFIX).rpartition(":")[0])
         if container is not None and container.log is not None and container.status != names.STATUS_EXITED:
-            _listen(engine, container, name, engine.store.restored.pop(name))
+            _add_client(supervisor, container, name, supervisor.store.restored.pop(name))

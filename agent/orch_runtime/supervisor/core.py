@@ -12,7 +12,7 @@ import zlib
 from orch_kernel import KernelError, fdstore
 from orch_kernel.descriptors import pidfd_send_signal
 from orch_runtime import names
-from orch_runtime.cgroups.changing import change_limits
+from orch_runtime.cgroups.update import change_limits
 from orch_runtime.child.container import START, START_ERROR_FILE
 from orch_runtime.errors import (
     CANNOT_EXECUTE,
@@ -29,7 +29,7 @@ from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
-from orch_runtime.supervisor.launch import check_plan, hand_over, restrict_mknod
+from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod
 from orch_runtime.supervisor.logs import LogPump
 
 TYPE_CHECKING = False
@@ -122,26 +122,26 @@ class Supervisor:
             raise SupervisorRefused(f"there are {len(self.containers)} containers; the limit is {MAX_CONTAINERS}")
         container = Container(container_id, f"{self.root}/containers/{container_id}")
         container.checksum = checksum
-        container.take_plan(plan)
+        container.apply_plan(plan)
         container.on_settled.append(lambda error: done(container, error))
         self.containers[container_id] = container
 
-        def begin() -> None:
+        def create() -> None:
             try:
-                self._begin(container, plan, request, descriptors, start=start)
+                self._create(container, plan, request, descriptors, start=start)
             except OSError as error:
                 self._abort(container, KernelError("create container", error.errno or 0, str(error.filename or "")))
             except Exception as error:
                 self._abort(container, error)
 
-        self._queue.append((container, begin))
+        self._queue.append((container, create))
         self._start_queued()
 
     def _start_queued(self) -> None:
         while self._queue and len(self._starting) < MAX_IN_FLIGHT:
-            container, begin = self._queue.pop(0)
+            container, create = self._queue.pop(0)
             self._starting.add(container)
-            begin()
+            create()
 
     def _release_slot(self, container: Container) -> None:
         self._starting.discard(container)
@@ -149,9 +149,9 @@ class Supervisor:
             # Not a direct call: a long queue of starts that all fail would exceed the recursion limit.
             self.loop.after(0, self._start_queued)
 
-    def _begin(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
+    def _create(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
         plan = {**plan, "process": restrict_mknod(plan["process"], self.cgroups)}
-        readers, stdin = hand_over(self.pool, container, plan, descriptors)
+        readers, stdin = assign_child(self.pool, container, plan, descriptors)
         child = container.child
         assert child is not None
         if stdin >= 0:
@@ -181,10 +181,10 @@ class Supervisor:
         self.by_pid[container.pid] = container
         if container.oom_fd < 0:
             container.oom_fd = self.cgroups.watch_oom(child.cgroup)
-        self._watch_oom(container)
-        child.on_change = lambda: self._on_child(container)
+        self.watch_oom(container)
+        child.on_change = lambda: self.on_child_update(container)
         child.read()
-        self._on_child(container)
+        self.on_child_update(container)
 
     def _hold_input(self, container: Container, fd: int) -> None:
         container.input_fd = fd
@@ -225,7 +225,7 @@ class Supervisor:
             # The child has already failed. Its error report is queued on the channel.
             return
 
-    def _on_child(self, container: Container) -> None:
+    def on_child_update(self, container: Container) -> None:
         """Updates a container after its child has become ready, executed the program or failed."""
         child = container.child
         if child is None:
@@ -235,7 +235,7 @@ class Supervisor:
             on_ready()
             if container.child is None:
                 return
-        if child.ended:
+        if child.closed:
             self.loop.forget(child.channel.fileno())
             if child.failure is None and child.executing:
                 container.warnings += child.warnings
@@ -270,7 +270,7 @@ class Supervisor:
             child.oom_fd = -1
             container.pidfd = -1
             self.pool.discard(child)
-        self._forget(container)
+        self._remove(container)
         for callback in waiting:
             callback(error)
 
@@ -329,7 +329,7 @@ class Supervisor:
             return
         if container.child is not None:
             container.child.read()
-            self._on_child(container)
+            self.on_child_update(container)
             if container.status == names.STATUS_CREATING or container.id not in self.containers:
                 # It exited before its program ran. That is reported as a start failure when its channel closes.
                 return
@@ -384,17 +384,18 @@ class Supervisor:
             if container.shares_pids:
                 # The kernel kills the remaining processes only if the container has its own PID namespace.
                 self.cgroups.kill(container.cgroup)
-            self.pool.remove_group(container.cgroup)
+            self.pool.remove_cgroup(container.cgroup)
 
-    def _forget(self, container: Container) -> None:
+    def _remove(self, container: Container) -> None:
         if container.log is not None:
             container.log.finish()
         self._release(container)
         self.store.drop(names.CONTROL_PREFIX + container.id)
-        container.forget_files()
+        container.remove_files()
         self.containers.pop(container.id, None)
 
-    def _watch_oom(self, container: Container) -> None:
+    def watch_oom(self, container: Container) -> None:
+        """Publishes an event whenever the container runs out of memory."""
         fd = container.oom_fd
         if fd < 0:
             return
@@ -407,16 +408,16 @@ class Supervisor:
 
     # ---- signals, deletion and updates ----
 
-    def kill(self, container: Container, number: int, *, everyone: bool) -> None:
+    def kill(self, container: Container, number: int, *, all_processes: bool) -> None:
         """Sends a signal to a container. SIGKILL also works on a paused container."""
         if container.status == names.STATUS_EXITED:
             raise WrongState(f"container {container.id} has exited")
         if not 1 <= number < _signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
-        if everyone and number == 9:
+        if all_processes and number == 9:
             self.cgroups.kill(container.cgroup)
             return
-        targets = self.cgroups.processes(container.cgroup) if everyone else [container.pid]
+        targets = self.cgroups.processes(container.cgroup) if all_processes else [container.pid]
         for pid in targets:
             try:
                 if pid == container.pid and container.pidfd >= 0:
@@ -431,7 +432,7 @@ class Supervisor:
     def delete(self, container: Container, done: Callable[[], None], *, force: bool) -> None:
         """Deletes a container. With `force`, a running container is killed first."""
         if container.status == names.STATUS_EXITED:
-            self._forget(container)
+            self._remove(container)
             done()
             return
         if container.status == names.STATUS_CREATED:
@@ -442,7 +443,7 @@ class Supervisor:
             raise WrongState(f"container {container.id} is {container.status}; stop it first, or delete with force")
 
         def after() -> None:
-            self._forget(container)
+            self._remove(container)
             done()
 
         if container.status == names.STATUS_CREATING:
@@ -451,14 +452,14 @@ class Supervisor:
         container.on_exit.append(after)
         if len(container.on_exit) == 1:
             self.cgroups.kill(container.cgroup)
-            self.kill(container, 9, everyone=False)
+            self.kill(container, 9, all_processes=False)
 
     def set_paused(self, container: Container, *, paused: bool) -> None:
         """Pauses or resumes a container."""
-        wanted = names.STATUS_RUNNING if paused else names.STATUS_PAUSED
+        required = names.STATUS_RUNNING if paused else names.STATUS_PAUSED
         if container.status not in (names.STATUS_RUNNING, names.STATUS_PAUSED):
-            raise WrongState(f"container {container.id} is {container.status}, not {wanted}")
-        if container.status == wanted:
+            raise WrongState(f"container {container.id} is {container.status}, not {required}")
+        if container.status == required:
             self.cgroups.freeze(container.cgroup, frozen=paused)
             container.status = names.STATUS_PAUSED if paused else names.STATUS_RUNNING
             self._states.save(container)

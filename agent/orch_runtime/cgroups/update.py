@@ -24,17 +24,19 @@ def change_limits(cgroups: CgroupBackend, name: str, limits: LimitsPlan) -> list
     Raises:
         SupervisorRefused: Memory usage exceeds the new limit.
     """
-    wanted = limits.get("memory_bytes", -1)
-    held = cgroups.memory_held(name) if wanted > 0 else 0
-    if held > wanted > 0:
-        raise _too_little(held, wanted)
+    requested = limits.get("memory_bytes", -1)
+    used = cgroups.memory_in_use(name) if requested > 0 else 0
+    if used > requested > 0:
+        raise _limit_too_low(used, requested)
     try:
         return cgroups.set_limits(name, limits)
     except KernelError as error:
-        if error.number == errno.EBUSY and wanted > 0:
-            raise _too_little(cgroups.memory_held(name), wanted) from error
+        if error.number == errno.EBUSY and requested > 0:
+            raise _limit_too_low(cgroups.memory_in_use(name), requested) from error
         raise
 
 
-def _too_little(held: int, wanted: int) -> SupervisorRefused:
-    return SupervisorRefused(f"it uses {held / _MIB:.0f} MiB of memory, and the new limit is {wanted / _MIB:.0f} MiB")
+def _limit_too_low(used: int, requested: int) -> SupervisorRefused:
+    return SupervisorRefused(
+        f"it uses {used / _MIB:.0f} MiB of memory, and the new limit is {requested / _MIB:.0f} MiB"
+    )

@@ -9,7 +9,7 @@ import select
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
-from orch_runtime.child.steps import join_cgroups, keep_only, load_no_more_modules, set_oom_score
+from orch_runtime.child.steps import close_all_except, disable_imports, join_cgroups, set_oom_score
 from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
@@ -40,22 +40,23 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
     status: int,
     last_capability: int,
     *,
-    is_kept: bool,
+    is_streaming: bool,
     reap: bool,
 ) -> None:
     """Enters the container and executes the command. Never returns.
 
     A failure is written to `status` as JSON. End of file without data means success.
 
-    With `is_kept`, the command may outlive the supervisor. `status` is then a socket, and the child waits on it until
-    the supervisor has recorded the command. With `reap`, this process becomes a reaper and runs the command as its
+    With `is_streaming`, the command may outlive the supervisor. `status` is then a socket, and the child waits on it
+    until the supervisor has recorded the command. With `reap`, this process becomes a reaper and runs the command as
+    its
     child.
     """
     exit_code = 126
     try:
         console, standard = streams["console"], streams["standard"]
-        keep_only(*{fd for fd in (pidfd, status, console, *standard) if fd >= 0})
-        load_no_more_modules()
+        close_all_except(*{fd for fd in (pidfd, status, console, *standard) if fd >= 0})
+        disable_imports()
         if reap:
             reaper.rename_process()
         # Do this before the container can see us, because our /proc/PID exposes the host's interpreter.
@@ -71,23 +72,23 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
             os.setsid()
         uid, gid, groups, home = identity.resolve_user(process["user"])
         host_uid, host_gid = userns.host_owner(process, uid, gid)
-        execute.enter_working_directory(process["cwd"], make=False)
+        execute.enter_working_directory(process["cwd"], create=False)
         identity.set_rlimits(process["rlimits"], [])
         env = execute.environment(process["env"], home)
         if console >= 0:
             master, slave = terminal.open_terminal(streams["rows"], streams["columns"])
             terminal.take_control(slave, host_uid)
-            terminal.hand_over(console, master)
+            terminal.send_master(console, master)
             standard = [slave, slave, slave]
         execute.set_standard_descriptors(standard, host_uid, host_gid)
         userns.enter(pidfd, process.get("userns"), groups)
-        identity.become(process, uid, gid, groups, last_capability)
-        if is_kept:
+        identity.confine(process, uid, gid, groups, last_capability)
+        if is_streaming:
             if not os.read(status, 1):
                 os._exit(137)
         else:
-            _end_with_supervisor(status)
-        identity.filter_calls_at_last(process)
+            _die_with_supervisor(status)
+        identity.load_deferred_filter(process)
         execute.reset_signals()
         execute.execute(process["args"], env)
     except SetupFailed as error:
@@ -101,7 +102,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         os._exit(exit_code)
 
 
-def _end_with_supervisor(status: int) -> None:
+def _die_with_supervisor(status: int) -> None:
     """Makes this process die with the supervisor, which enforces its timeout and delivers its result."""
     kernel.prctl(kernel.PR_SET_PDEATHSIG, 9)
     watcher = select.poll()
