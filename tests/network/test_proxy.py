@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 KEEPER = """
 import json, sys
-from orch_runtime.keeper import Keeper, Ward
+from orch_runtime.keeper import Keeper, ManagedProcess
 root, network, proxy = sys.argv[1], *map(json.loads, sys.argv[2:])
-Keeper(root, [Ward("network", network), Ward("proxy", proxy, wanted=False)]).run()
+Keeper(root, [ManagedProcess("network", network), ManagedProcess("proxy", proxy, enabled=False)]).run()
 """
 WEB = "10.0.1.10"
 MIB = 1 << 20

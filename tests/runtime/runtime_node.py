@@ -174,7 +174,7 @@ class RuntimeNode:
         kill_and_wait(pids["keeper"])
         if with_supervisor:
             kill_and_wait(pids["supervisor"])
-        wait_for(lambda: not is_listening(str(self.root)), "silence of the supervisor")
+        wait_for(lambda: not is_listening(str(self.root)), "the supervisor to stop listening")
 
     def stop(self) -> None:
         """Stops the runtime and cleans up."""
@@ -186,7 +186,7 @@ class RuntimeNode:
         with client:
             keeper = int(client.version()["keeper_pid"])
             client.shutdown(force=True)
-        wait_for(lambda: not _alive(keeper), "end of the keeper")
+        wait_for(lambda: not _alive(keeper), "exit of the keeper")
 
 
 def _alive(pid: int) -> bool:

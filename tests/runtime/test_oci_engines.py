@@ -60,8 +60,8 @@ def _directory_and_cgroup() -> Iterator[tuple[Path, str]]:
 
 
 def _podman(runtime: str) -> Iterator[Engine]:
-    with _directory_and_cgroup() as (directory, top):
-        words = ["podman", "--root", f"{directory}/root", "--runroot", f"{directory}/run", "--tmpdir", f"{directory}/tmp",
+    with _directory_and_cgroup() as (base, top):
+        words = ["podman", "--root", f"{base}/root", "--runroot", f"{base}/run", "--tmpdir", f"{base}/tmp",
                  "--storage-driver", "vfs", "--cgroup-manager", "cgroupfs", "--runtime", runtime,
                  "--events-backend", "none"]  # fmt: skip
         engine = Engine(words, (*_PODMAN_LIMITS, "--cgroup-parent", f"/{top}"))
@@ -72,17 +72,17 @@ def _podman(runtime: str) -> Iterator[Engine]:
 
 
 def _dockerd(runtime: str) -> Iterator[Engine]:
-    with _directory_and_cgroup() as (directory, top):
-        words = ["dockerd", "--data-root", f"{directory}/data", "--exec-root", f"{directory}/exec", "--host",
-                 f"unix://{directory}/docker.sock", "--pidfile", f"{directory}/pid", "--bridge", "none", "--iptables=false",
+    with _directory_and_cgroup() as (base, top):
+        words = ["dockerd", "--data-root", f"{base}/data", "--exec-root", f"{base}/exec", "--host",
+                 f"unix://{base}/docker.sock", "--pidfile", f"{base}/pid", "--bridge", "none", "--iptables=false",
                  "--ip6tables=false", "--storage-driver", "vfs", "--cgroup-parent", f"/{top}",
                  "--add-runtime", f"orch={runtime}"]  # fmt: skip
-        with (directory / "log").open("wb") as log:
+        with (base / "log").open("wb") as log:
             daemon = subprocess.Popen(
                 ["unshare", "--mount", "--propagation", "private", *words], stdout=log, stderr=log,
                 start_new_session=True,
             )  # fmt: skip
-        engine = Engine(["docker", "--host", f"unix://{directory}/docker.sock"], ("--runtime", "orch"))
+        engine = Engine(["docker", "--host", f"unix://{base}/docker.sock"], ("--runtime", "orch"))
         try:
             wait_for(lambda: engine.call("version").returncode == 0, "dockerd to answer", 25.0)
             yield engine

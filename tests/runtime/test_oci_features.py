@@ -153,7 +153,7 @@ def test_seccomp_agent_handles_calls(oci: OciRoot) -> None:
 def test_an_ordinary_user_runs_a_container(oci: OciRoot) -> None:
     """A non-root user without subordinate IDs can run a container with a single mapped ID."""
     if not Path("/dev/net/tun").exists():
-        pytest.skip("the host that is made for this user has a /dev/net/tun, which this kernel has not")
+        pytest.skip("the test environment needs /dev/net/tun, which this kernel lacks")
     directory = oci.directory / "ordinary"
     directory.mkdir()
     ordinary_user.create_directory(directory)

@@ -54,10 +54,10 @@ class Attached:
         got = b""
         while not expected or expected not in got:
             ready, _, _ = select.select([self.stdout], [], [], max(deadline - time.monotonic(), 0))
-            assert ready, f"{expected!r} did not come, but {got!r}"
+            assert ready, f"expected {expected!r}, got {got!r}"
             data = os.read(self.stdout, 65536)
             if not data:
-                assert not expected, f"the end came before {expected!r}: {got!r}"
+                assert not expected, f"end of file before {expected!r}: {got!r}"
                 break
             got += data
         return got
@@ -206,11 +206,11 @@ def test_slow_client_does_not_block_the_container(node: RuntimeNode, client: Run
     client.run(plan)
     attached = Attached(client, plan["id"])
     attached.write(b"\n")
-    wait_for(lambda: len(node.output(plan["id"])) == 40 * 8192, "the log of all")
+    wait_for(lambda: len(node.output(plan["id"])) == 40 * 8192, "the complete log")
     assert os.read(attached.stdout, 1 << 20)
     attached.write(b"\n")
     shown = attached.read_until(b"")
-    assert b"bytes left out" in shown
+    assert b"bytes dropped" in shown
     assert shown.endswith(b"end\n")
     attached.detach()
     client.delete(plan["id"], force=True)

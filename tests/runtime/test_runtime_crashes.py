@@ -199,7 +199,7 @@ def test_exit_while_the_keeper_is_down(own_node: RuntimeNode) -> None:
         wait_for(lambda plan=plan: own_node.output(plan["id"]), "start")  # type: ignore[misc]
     own_node.kill_keeper()
     os.kill(pids[0], 10)
-    wait_for(lambda: not Path(f"/proc/{pids[0]}").exists(), "the end of the first")
+    wait_for(lambda: not Path(f"/proc/{pids[0]}").exists(), "the first exit")
     own_node.start()
     kill_and_wait(own_node.pids()["supervisor"])
     with own_node.client() as client:

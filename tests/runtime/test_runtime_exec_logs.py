@@ -55,7 +55,7 @@ def test_exec_options(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -
     missing = client.exec(sleeper["id"], ["true"], cwd="/nosuch/directory")
     assert missing.exit_code
     assert "/nosuch/directory: No such file" in missing.output
-    assert client.exec(sleeper["id"], ["ls", "/nosuch"]).exit_code, "a mistyped directory is not made"
+    assert client.exec(sleeper["id"], ["ls", "/nosuch"]).exit_code, "exec must not create the directory"
     with pytest.raises(InvalidConfig):
         client.exec(sleeper["id"], [])
     with pytest.raises(InvalidConfig):

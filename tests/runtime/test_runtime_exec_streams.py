@@ -36,7 +36,7 @@ def read_until(fd: int, expected: bytes, limit_s: float = 10.0) -> bytes:
     got = b""
     while expected not in got:
         ready, _, _ = select.select([fd], [], [], max(deadline - time.monotonic(), 0))
-        assert ready, f"{expected!r} did not come, but {got!r}"
+        assert ready, f"expected {expected!r}, got {got!r}"
         got += os.read(fd, 65536)
     return got
 
@@ -121,7 +121,7 @@ def test_command_stops_when_its_client_disconnects(node: RuntimeNode, client: Ru
     terminal = Terminal(other, sleeper["id"], ["sh", "-c", "trap '' HUP; echo there; sleep 77; true"])
     read_until(terminal.fd, b"there")
     other.close()
-    wait_for(lambda: "sleep 77" not in client.exec(sleeper["id"], ["ps"]).output, "end of the command")
+    wait_for(lambda: "sleep 77" not in client.exec(sleeper["id"], ["ps"]).output, "exit of the command")
     terminal.close()
 
 
@@ -182,7 +182,7 @@ def test_detached_command_survives(own_node: RuntimeNode, *, terminal: bool) -> 
         assert "/tmp/go" in commands(client, plan["id"])
         wait_for(lambda: client.version()["execs_running"] == 1, "one is counted")
         client.exec(plan["id"], ["touch", "/tmp/go"])
-        wait_for(lambda: client.version()["execs_running"] == 0, "its end is seen")
+        wait_for(lambda: client.version()["execs_running"] == 0, "the exit to be reported")
         assert client.exec(plan["id"], ["cat", "/tmp/gone"]).exit_code == 0
         client.delete(plan["id"], force=True)
         other.close()
@@ -198,5 +198,5 @@ def test_timeout_survives_supervisor_crash(own_node: RuntimeNode) -> None:
         left.close()
         kill_and_wait(own_node.pids()["supervisor"])
     with own_node.client() as client:
-        wait_for(lambda: "sleep 79" not in commands(client, plan["id"]), "it is ended")
+        wait_for(lambda: "sleep 79" not in commands(client, plan["id"]), "the command to be killed")
         client.delete(plan["id"], force=True)

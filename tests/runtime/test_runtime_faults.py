@@ -60,7 +60,7 @@ def test_exits_on_a_full_disk(small_node: RuntimeNode) -> None:
         assert {client.state(plan["id"]).exit_code for plan in plans.values()} == {7, 8}
         filler.unlink()
         status = node.root / "containers" / plans[8]["id"] / "status.json"
-        wait_for(status.exists, "the state is written when there is room")
+        wait_for(status.exists, "the deferred state write")
         assert node.run_to_completion(client, node.plan(["true"]))[0].exit_code == 0
 
 

@@ -276,7 +276,7 @@ def test_shared_host_namespaces(node: RuntimeNode, client: RuntimeClient) -> Non
     assert client.exec(plan["id"], ["touch", "/tmp/go"]).exit_code == 0
     node.wait_exit(client, plan["id"])
     assert node.output(plan["id"]).split() == [str(pid), os.uname().nodename]
-    wait_for(lambda: not _runs(b"sleep\x004321\x00"), "the end of what it left")
+    wait_for(lambda: not _runs(b"sleep\x004321\x00"), "leftover processes to exit")
     client.delete(plan["id"])
 
 

@@ -126,7 +126,7 @@ def test_a_memory_limit_below_use_is_refused(node: RuntimeNode, client: RuntimeC
     script = "head -c 30m /dev/zero | tail -c 30m | (sleep 100; cat >/dev/null)"
     plan = node.plan(["sh", "-c", script])
     client.run(plan)
-    wait_for(lambda: client.stats([plan["id"]])[0].memory_rss_bytes > 25 << 20, "it holds memory")
+    wait_for(lambda: client.stats([plan["id"]])[0].memory_rss_bytes > 25 << 20, "memory usage to rise")
     with pytest.raises(SupervisorRefused, match="MiB of memory"):
         client.update(plan["id"], {"memory_bytes": 16 << 20, "memory_swap_bytes": 32 << 20, "pids_max": 33})
     assert client.stats([plan["id"]])[0].pids_limit != 33
@@ -176,7 +176,7 @@ def test_block_io(node: RuntimeNode, client: RuntimeClient) -> None:
     plan = node.plan(["sleep", "100"], change=change)
     state = client.run(plan)
     if any("not delegated" in text or "not mounted" in text for text in state.warnings):
-        pytest.skip("this machine has no controller of block I/O")
+        pytest.skip("this machine has no block I/O controller")
 
     def limits() -> str:
         group = next(

@@ -90,7 +90,7 @@ def test_stopped_supervisor_loses_no_output(node: RuntimeNode, client: RuntimeCl
     os.kill(supervisor, signal.SIGSTOP)
     try:
         os.kill(pid, signal.SIGUSR1)
-        wait_for(lambda: "pipe" in Path(f"/proc/{_writer(pid)}/wchan").read_text(), "the writer waits for room")
+        wait_for(lambda: "pipe" in Path(f"/proc/{_writer(pid)}/wchan").read_text(), "the writer to block")
     finally:
         os.kill(supervisor, signal.SIGCONT)
     assert node.wait_exit(client, plan["id"]).exit_code == 0

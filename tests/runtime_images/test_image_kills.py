@@ -22,7 +22,7 @@ from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings
 from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
-from orch_runtime.errors import Unavailable
+from orch_runtime.errors import RuntimeUnavailable
 from unit.images.archives import docker_save, entry, folder, tar
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 
@@ -72,7 +72,7 @@ def connected(socket: str) -> RuntimeClient:
     while True:
         try:
             return RuntimeClient(socket)
-        except Unavailable:
+        except RuntimeUnavailable:
             assert time.monotonic() < until_s, "the supervisor does not come back"
             time.sleep(0.02)
 

@@ -14,7 +14,7 @@ def test_pool_grows_temporarily_after_a_burst() -> None:
     for number in range(50):
         demand.record_start(100.0 + number / 100)
     last = 100.49
-    assert demand.target_size(last) == (4, 50), "none is made amid a burst, and none ended"
+    assert demand.target_size(last) == (4, 50), "the pool is not resized during a burst"
     assert demand.next_change_s(last) == BURST_GAP_S
     calm = last + BURST_GAP_S + 0.01
     assert demand.target_size(calm) == (50, 50)

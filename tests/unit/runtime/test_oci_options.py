@@ -48,13 +48,13 @@ def test_flags_are_parsed_like_runc_and_crun() -> None:
     ("words", "reason"),
     [
         ([], "missing command"),
-        (["fly"], "'fly' is no command"),
+        (["fly"], "unknown command 'fly'"),
         (["checkpoint", "--help"], "is not supported by this runtime"),
         (["state"], "id is missing"),
-        (["state", "a", "b"], "'b' is too much"),
+        (["state", "a", "b"], "unexpected argument 'b'"),
         (["run", "--bundle"], "--bundle needs a value"),
         (["run", "--preserve-fds", "x", "a"], "'x' is not a number"),
-        (["run", "-z", "a"], "-z is not known"),
+        (["run", "-z", "a"], "unknown flag -z"),
         (["list", "--format", "xml"], "--format must be table or json"),
     ],
 )
