@@ -131,7 +131,9 @@ def seccomp(profile: str, granted: Sequence[str]) -> dict[str, Any] | None:
 
 @lru_cache(maxsize=64)
 def _seccomp(profile: str, granted: tuple[str, ...]) -> bytes:
-    return marshal.dumps(resolve_profile(read_profile(profile) if profile else default_profile(), granted, Host.local()))
+    return marshal.dumps(
+        resolve_profile(read_profile(profile) if profile else default_profile(), granted, Host.local())
+    )
 
 
 def rlimits(ulimits: Sequence[types.Ulimit]) -> list[dict[str, Any]]:
