@@ -1,0 +1,81 @@
+"""Checks the references to source code in all Markdown pages.
+
+A path may omit leading directories (``scheduler/loop.py``) and may name a function or class (``loop.py:step``).
+"""
+
+import os
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCE_ROOTS = ("agent", "cli", "compose-examples", "deploy", "docs", "gateway", "manager", "proto", "tests")
+#: A relative path that is not part of a URL, a variable or a pattern, with an optional ``:name``.
+REFERENCE = re.compile(r"(?<![^\s`(\[])(\w[\w./-]*[\w/])(?:::?([A-Za-z_][\w.]*\w))?(?=[.,:;]?(?:[\s`)\]]|$))")
+#: Paths on a user's machine that look like paths in the repository.
+EXTERNAL = frozenset({"manager/audit/"})
+
+
+@cache
+def paths_by_suffix() -> dict[str, list[Path]]:
+    """Returns the repository's files and directories, indexed by every trailing part of their paths."""
+    paths = [path for path in ROOT.iterdir() if path.is_file()]
+    for root in SOURCE_ROOTS:
+        for directory, children, files in os.walk(ROOT / root):
+            children[:] = [name for name in children if not name.startswith((".", "__pycache__", "node_modules"))]
+            if children or files:
+                paths += [Path(directory), *(Path(directory, name) for name in files)]
+    index: dict[str, list[Path]] = {}
+    for path in paths:
+        parts = path.relative_to(ROOT).parts
+        for start in range(len(parts)):
+            index.setdefault("/".join(parts[start:]), []).append(path)
+    return index
+
+
+def is_source_path(path: str) -> bool:
+    first, slash, _ = path.partition("/")
+    in_source_tree = bool(slash) and (first in SOURCE_ROOTS or first.startswith("orch_"))
+    return path not in EXTERNAL and (in_source_tree or path.endswith((".py", ".proto", ".sh")))
+
+
+def defines(path: Path, name: str) -> bool:
+    source = path.read_text("utf-8")
+    return all(re.search(rf"\b(def|class) {part}\b|^{part}(:| =)", source, re.MULTILINE) for part in name.split("."))
+
+
+def stale_references(text: str) -> list[str]:
+    stale = []
+    for reference in REFERENCE.finditer(text):
+        path, name = reference.groups()
+        candidates = paths_by_suffix().get(path.rstrip("/"), [])
+        if is_source_path(path) and not any(name is None or defines(file, name) for file in candidates):
+            stale.append(reference[0])
+    return stale
+
+
+def test_source_references_exist() -> None:
+    """Every source path and function that a Markdown page names exists."""
+    pages = {path for name, paths in paths_by_suffix().items() if name.endswith(".md") for path in paths}
+    assert ROOT / "ARCHITECTURE.md" in pages
+    stale = [
+        f"{page.relative_to(ROOT)}: {reference}"
+        for page in sorted(pages)
+        for reference in stale_references(page.read_text("utf-8"))
+    ]
+    assert not stale, "\n".join(stale)
+
+
+@pytest.mark.parametrize("reference", ["missing.py", "agent/missing/", "orch_cli/main.py:missing"])
+def test_stale_references_are_detected(reference: str) -> None:
+    """A missing file, directory or function is reported, and a valid reference is not."""
+    assert stale_references(f"See `{reference}` and `orch_cli/main.py:main`.") == [reference]
+
+
+def test_every_test_directory_is_documented() -> None:
+    """The development page mentions every directory of tests."""
+    page = (ROOT / "docs" / "development.md").read_text("utf-8")
+    directories = {f"tests/{path.parent.name}/" for path in ROOT.glob("tests/*/*.py")}
+    assert {directory for directory in directories if directory not in page} == set()
