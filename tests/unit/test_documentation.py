@@ -14,8 +14,8 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS = ("agent", "cli", "compose-examples", "deploy", "docs", "gateway", "manager", "proto", "tests")
 #: A relative path that is not part of a URL, a variable or a pattern, with an optional ``:name``.
 REFERENCE = re.compile(r"(?<![^\s`(\[])(\w[\w./-]*[\w/])(?:::?([A-Za-z_][\w.]*\w))?(?=[.,:;]?(?:[\s`)\]]|$))")
-#: Paths on a user's machine that look like paths in the repository.
-EXTERNAL = frozenset({"manager/audit/"})
+#: Placeholders and runtime paths that look like paths in the repository.
+EXTERNAL = frozenset({"manager/audit/", "tests/bench/NAME.py"})
 
 
 @cache
