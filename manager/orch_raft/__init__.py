@@ -1,5 +1,5 @@
-"""Consensus: a replicated log with snapshots behind a small engine interface.
+"""Raft consensus: a replicated log with snapshots.
 
-`engine` is the interface, `driver` the engine, `core` what decides, `transport` what carries messages, `storage` a
-state folder, `log` is what stands on disk, `errors` what can go wrong.
+`engine` defines the interface and `driver` implements it. `core` is the algorithm, `transport` carries messages, and
+`storage` and `log` manage the files on disk.
 """

@@ -1,4 +1,4 @@
-"""Committed entries on their way into the state machine."""
+"""Applies committed entries to the state machine."""
 
 import time
 from collections import deque
@@ -10,18 +10,19 @@ from orch_raft.log.records import Entry, EntryKind
 from orch_raft.membership import SnapshotMeta
 from orch_raft.proposals import ProposalBook
 
-#: Time that entries are applied before the event loop gets a turn.
+#: How long to apply entries before yielding to the event loop.
 _APPLY_SLICE_S = 0.01
-#: Entries applied between two looks at the clock.
+#: Number of entries applied between clock checks.
 _APPLY_STEP = 64
 
 
 class Applier:
-    """Applies what is committed, in order, and tells who waits for it.
+    """Applies committed entries in order and resolves their proposals.
 
     Args:
-        book: knows who waits.
-        index: of the last entry that the state machine holds already, and its `term`.
+        book: The pending proposals.
+        index: Index of the last entry already in the state machine.
+        term: Term of that entry.
     """
 
     def __init__(self, state_machine: StateMachine, book: ProposalBook, *, index: int, term: int) -> None:
@@ -30,32 +31,32 @@ class Applier:
         self._waiting: deque[Entry] = deque()
         self.index = index
         self.term = term
-        #: Data applied since `index` was last that of a snapshot.
+        #: Size of the entries applied since the last snapshot.
         self.bytes_since_snapshot = 0
 
     @property
     def has_work(self) -> bool:
-        """Whether entries wait."""
+        """Whether any entries are waiting to be applied."""
         return bool(self._waiting)
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """These are committed."""
+        """Queues committed entries."""
         self._waiting.extend(entries)
 
     def drop_waiting(self) -> None:
-        """A snapshot that holds them takes their place."""
+        """Drops the queued entries because a snapshot supersedes them."""
         self._waiting.clear()
 
     def restored(self, meta: SnapshotMeta) -> None:
-        """The state machine is at a snapshot's entry now."""
+        """Records that the state machine was restored from a snapshot."""
         self.index, self.term = meta.index, meta.term
         self.bytes_since_snapshot = 0
 
     def apply_some(self) -> bool:
-        """Apply for a moment; whether anything was.
+        """Applies entries for one time slice and returns whether there were any.
 
         Raises:
-            ApplyFailed: the state machine has a defect.
+            ApplyFailed: The state machine raised an exception.
         """
         waiting = self._waiting
         if not waiting:

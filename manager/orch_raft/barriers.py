@@ -1,4 +1,4 @@
-"""Reads that wait until this member's state is known to be current."""
+"""Read barriers, which block a read until the local state is known to be up to date."""
 
 import asyncio
 import secrets
@@ -9,13 +9,13 @@ from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import ConfirmedRead
 from orch_raft.errors import EngineStopped, ReadUnconfirmed
 
-#: Between two times that a round is asked for: the first question, or its answer, may be lost.
+#: Retry interval for ReadIndex, since the request or its response can be lost.
 _ASK_AGAIN_S = 0.25
 
 
 @dataclass(slots=True, eq=False)
 class _Round:
-    """Readers that share one question."""
+    """Readers that share one ReadIndex request."""
 
     context: bytes
     readers: list[asyncio.Future[int]] = field(default_factory=list)
@@ -23,10 +23,10 @@ class _Round:
 
 
 class ReadBarriers:
-    """Readers gather while a round is under way; one question to the quorum serves all that came before it."""
+    """Batches waiting readers so that one ReadIndex request serves all of them."""
 
     def __init__(self) -> None:
-        #: New in every life, so that no answer to an earlier one can count.
+        #: Unique to this run, so that responses to requests from before a restart are ignored.
         self._life = secrets.token_bytes(8)
         self._count = 0
         self._gathering: list[asyncio.Future[int]] = []
@@ -39,11 +39,11 @@ class ReadBarriers:
         return bool(self._gathering)
 
     def add(self, reader: asyncio.Future[int]) -> None:
-        """Let a reader wait."""
+        """Queues a reader for the next request."""
         self._gathering.append(reader)
 
     def ask(self, core: RaftNode) -> None:
-        """Ask for those that have gathered, and again for those whose answer does not come."""
+        """Sends a ReadIndex request for new readers and retries unanswered requests."""
         now_s = time.monotonic()
         if self._gathering:
             self._count += 1
@@ -57,13 +57,13 @@ class ReadBarriers:
                 waiting.asked_s = now_s
 
     def confirm(self, read: ConfirmedRead) -> None:
-        """The leader's quorum has answered."""
+        """Records that a quorum confirmed a read index."""
         waiting = self._rounds.pop(read.context, None)
         if waiting is not None:
             self._confirmed.append((read.index, waiting.readers))
 
     def applied(self, applied_index: int) -> None:
-        """Let those read whose index was applied."""
+        """Releases the readers whose read index has been applied."""
         if not self._confirmed:
             return
         for index, readers in self._confirmed:
@@ -74,7 +74,7 @@ class ReadBarriers:
         self._confirmed = [pair for pair in self._confirmed if pair[0] > applied_index]
 
     def stop(self, error: EngineStopped | ReadUnconfirmed) -> None:
-        """Refuse all."""
+        """Fails all waiting readers."""
         readers = [*self._gathering, *(each for waiting in self._rounds.values() for each in waiting.readers)]
         readers += [each for _, confirmed in self._confirmed for each in confirmed]
         self._gathering, self._rounds, self._confirmed = [], {}, []

@@ -1,7 +1,7 @@
-"""The engine of a replicated cluster, of one member or several: what the rest of a manager sees of consensus.
+"""The consensus engine that a manager runs, for clusters of any size.
 
-It opens the state folder, runs the member's turns (`turns`), and ends them; between the two it lets callers propose,
-read, and change who is a member.
+The engine owns the resources: it opens the state directory, starts the `RaftLoop` and releases everything on shutdown.
+The loop owns all Raft state.
 """
 
 import asyncio
@@ -48,23 +48,23 @@ from orch_raft.storage import RecoveredState, Storage, open_storage
 from orch_raft.transport.interface import Transport
 
 _log = logs.get("raft")
-#: A leader that is stopped hands over first, if that takes no longer.
+#: How long a stopping leader waits for a leadership transfer.
 _FAREWELL_S = 1.0
 _READ_TIMEOUT_S = 10.0
 
 
 class ReplicatedEngine:
-    """An `Engine` over the consensus core. Used from one event loop.
+    """A `ConsensusEngine` built on the Raft core. It must be used from a single event loop.
 
     Args:
-        folder: the state folder, founded (`storage.found_cluster`) or prepared (`storage.prepare_joiner`).
-        state_machine: what the log is applied to.
-        transport: reaches the other members; without it the engine serves a cluster of one.
-        options: bounds and cadences.
-        observer: told measurements.
-        files: the disk, for tests.
-        unlock_key: opens a sealed data key.
-        rng: draws the election timer.
+        folder: The state directory, set up by `storage.found_cluster` or `storage.prepare_joiner`.
+        state_machine: Receives the committed entries.
+        transport: Connects to the other members. Not needed for a single-member cluster.
+        options: Limits and intervals.
+        observer: Receives metrics.
+        files: The file system. Defaults to the real one.
+        unlock_key: Unseals the data keys.
+        rng: Randomises the election timeout.
     """
 
     def __init__(
@@ -96,12 +96,12 @@ class ReplicatedEngine:
         self._stopped = asyncio.Event()
         self._leadership = LeadershipFeed()
 
-    # ---- life ------------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """See `Engine.start`. Returns as follower, or as leader where this member is the only voter."""
+        """Recovers from disk and starts as a follower, or as the leader if this member is the only voter."""
         if self._disk is not None or self._stopping:
-            raise EngineStopped("an engine is started once; make a new one")
+            raise EngineStopped("an engine can only be started once")
         self._disk = LogWorker("raft-log")
         try:
             self._storage, recovered = await self._disk.run(self._open)
@@ -123,7 +123,7 @@ class ReplicatedEngine:
         )
 
     async def stop(self) -> None:
-        """See `Engine.stop`. A leader hands over first, where somebody can take over at once."""
+        """Stops the engine. A leader first tries to transfer its leadership."""
         if self._stopping:
             await self._stopped.wait()
             return
@@ -138,7 +138,7 @@ class ReplicatedEngine:
         self._stopped.set()
 
     async def wait_stopped(self) -> None:
-        """See `Engine.wait_stopped`."""
+        """Waits for the engine to stop, and raises the `FatalError` if it failed."""
         await self._stopped.wait()
         if self._failure is not None:
             raise self._failure
@@ -146,7 +146,7 @@ class ReplicatedEngine:
     # ---- writing and reading ---------------------------------------------------------------------
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """See `Engine.propose`."""
+        """Proposes an entry and waits until it is applied. Raises as `ConsensusEngine.propose` does."""
         try:
             turns = self._check_may_propose(data)
             proposal = Proposal(data, asyncio.get_running_loop().create_future(), timeout_s)
@@ -161,11 +161,7 @@ class ReplicatedEngine:
         return applied
 
     async def read_barrier(self, *, timeout_s: float = _READ_TIMEOUT_S) -> int:
-        """See `Engine.read_barrier`. On a follower the leader is asked.
-
-        Args:
-            timeout_s: how long to look for a leader that confirms.
-        """
+        """Waits up to `timeout_s` until a local read is linearizable, and returns the applied index."""
         turns = self._check_runs()
         reader: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         turns.barriers.add(reader)
@@ -177,7 +173,7 @@ class ReplicatedEngine:
             raise ReadUnconfirmed(turns.standing.leader_id or None) from None
 
     def status(self) -> EngineStatus:
-        """See `Engine.status`."""
+        """Returns the current status."""
         turns = self._turns
         if turns is None:
             return EngineStatus(
@@ -214,11 +210,11 @@ class ReplicatedEngine:
         )
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:
-        """See `Engine.leadership`."""
+        """Yields the current leadership and then every change."""
         return self._leadership.watch()
 
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
-        """See `Engine.change_membership`."""
+        """Proposes a membership change and waits until it is applied."""
         turns = self._check_leads()
         proposed = turns.core.propose_membership(change)
         if isinstance(proposed, Refused):
@@ -230,15 +226,16 @@ class ReplicatedEngine:
         return await proposal.outcome
 
     async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
-        """See `Engine.transfer_leadership`.
+        """Transfers leadership to another voter.
 
         Raises:
-            MembershipError: it cannot take over, or has not in time.
-            NotLeader, EngineStopped: this member does not lead.
+            MembershipError: The target cannot take over, or did not do so in time.
+            NotLeader: This member is not the leader.
+            EngineStopped: The engine is not running.
         """
         turns = self._check_leads()
         if (refused := turns.core.transfer(to_raft_id)) is not None:
-            raise self._refusal(f"hand leadership to member {to_raft_id:x}", refused)
+            raise self._refusal(f"transfer leadership to member {to_raft_id:x}", refused)
         turns.wake()
         try:
             async with asyncio.timeout(timeout_s):
@@ -248,29 +245,29 @@ class ReplicatedEngine:
         except TimeoutError:
             pass
         raise MembershipError(
-            f"cannot hand leadership to member {to_raft_id:x}: it has not taken over within {timeout_s:g} s; "
-            f"look at its log and at the network between the two"
+            f"cannot transfer leadership to member {to_raft_id:x}: it did not take over within {timeout_s:g} "
+            "s; check its log and the network between the two managers"
         )
 
     # ---- keys ------------------------------------------------------------------------------------
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """Seal the data keys with a key that no manager keeps (autolock), or with none.
+        """Seals the data keys with an unlock key (autolock), or unseals them if it is None.
 
         Raises:
-            EngineStopped: the engine does not run.
-            DurabilityLost: the disk refused.
+            EngineStopped: The engine is not running.
+            DurabilityLost: A disk operation failed.
         """
         self._check_runs()
         storage, disk = self._opened()
         await disk.run(partial(storage.seal_keys, unlock_key))
 
     async def change_data_key(self) -> None:
-        """Encrypt with a new data key; return once nothing on disk needs an older one.
+        """Rotates the data key and waits until no file needs an older key.
 
         Raises:
-            EngineStopped: the engine does not run, or ended meanwhile. The change goes on at the next start.
-            DurabilityLost: the disk refused.
+            EngineStopped: The engine is not running. An interrupted rotation resumes at the next start.
+            DurabilityLost: A disk operation failed.
         """
         turns = self._check_runs()
         storage, disk = self._opened()
@@ -283,39 +280,39 @@ class ReplicatedEngine:
     # ---- the transport's receiver ----------------------------------------------------------------
 
     def messages_arrived(self, messages: Sequence[Message]) -> None:
-        """See `Receiver.messages_arrived`."""
+        """Queues messages from a peer."""
         if (turns := self._turns) is not None and turns.running:
             turns.inbox.put(messages)
             turns.wake()
 
     async def wait_for_room(self) -> None:
-        """See `Receiver.wait_for_room`."""
+        """Waits until the inbox can take more messages."""
         if self._turns is not None:
             await self._turns.inbox.wait_for_room()
 
     def unreachable(self, raft_id: int) -> None:
-        """See `Receiver.unreachable`."""
+        """Reports that messages to a member were dropped."""
         if (turns := self._turns) is not None and turns.running:
             turns.core.report_unreachable(raft_id)
             turns.wake()
 
     def snapshot_sent(self, raft_id: int, *, ok: bool) -> None:
-        """See `Receiver.snapshot_sent`."""
+        """Reports whether a snapshot was delivered."""
         self._observer.snapshot_sent(ok=ok)
         if (turns := self._turns) is not None and turns.running:
             turns.core.report_snapshot(raft_id, ok=ok)
             turns.wake()
 
     def member(self, raft_id: int) -> Member | None:
-        """See `Receiver.member`."""
+        """Returns the member with this ID, or None if it is unknown."""
         return self._turns.membership.find(raft_id) if self._turns is not None else None
 
     def was_removed(self, raft_id: int) -> bool:
-        """See `Receiver.was_removed`."""
+        """Returns whether a member was permanently removed."""
         return self._turns is not None and raft_id in self._turns.membership.removed_ids
 
     async def receive_snapshot(self, message: Message, pieces: AsyncIterator[bytes]) -> None:
-        """See `Receiver.receive_snapshot`."""
+        """Stages a snapshot from the leader on disk, then passes its message to the core."""
         await self._check_runs().incoming.receive(message, pieces)
         self.messages_arrived([replace(message, to=self._member_id)])
 
@@ -336,7 +333,7 @@ class ReplicatedEngine:
         return self._storage, self._disk
 
     async def _recover(self, recovered: RecoveredState) -> Turns:
-        """Restore the snapshot and hand what was on disk to the core."""
+        """Restores the snapshot and creates the loop from the recovered log."""
         storage, disk = self._opened()
         self._member_id = storage.member.raft_id
         if recovered.state is not None:
@@ -389,7 +386,7 @@ class ReplicatedEngine:
             _log.warning("raft.handover_failed", error=error)
 
     async def _release(self) -> None:
-        """Close the folder and end the threads."""
+        """Closes the transport and the state directory, and stops the worker threads."""
         if self._turns is not None:
             self._turns.halt()
         if self._transport is not None:
@@ -405,7 +402,7 @@ class ReplicatedEngine:
             self._disk.close()
 
     def _fail(self, error: FatalError) -> None:
-        """It is over: nothing can be promised any more."""
+        """Stops the engine permanently after a fatal error."""
         if self._failure is not None:
             return
         _log.error("raft.failed", error=error)

@@ -1,11 +1,11 @@
-"""The interface between a consensus engine and those who write through it.
+"""The interface between a consensus engine and its clients.
 
-Any engine that keeps these promises may stand behind the store:
+The store works with any engine that gives these guarantees:
 
-- `propose` returns only after the entry is on stable storage of a quorum *and* applied here.
-- Entries are applied in order, each once per life of the process, the same on every member.
-- A member announces that it leads only after every entry of its log is applied.
-- `OutcomeUnknown` is the only error after which a proposal may still take effect.
+- `propose` returns only after the entry is durable on a quorum and applied locally.
+- Every member applies the same entries in the same order, once per run of the process.
+- A member announces its leadership only after applying every entry in its log.
+- `ProposalOutcomeUnknown` is the only error after which a proposal may still take effect.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -15,12 +15,12 @@ from typing import BinaryIO, Protocol
 
 #: Writes a consistent view of the state to a stream. Called once, in a worker thread.
 SnapshotWriter = Callable[[BinaryIO], None]
-#: Puts a state that was read from a snapshot in the place of the present one. Called once, on the event loop.
+#: Replaces the live state with the state read from a snapshot. Called once, on the event loop.
 SnapshotInstaller = Callable[[], None]
 
 
 class Role(Enum):
-    """What a member is in its term (Raft paper, figure 4; PRE_CANDIDATE from the thesis, section 9.6)."""
+    """The role of a member (Raft paper, figure 4; thesis, section 9.6 for PRE_CANDIDATE)."""
 
     STOPPED = "stopped"
     FOLLOWER = "follower"
@@ -41,18 +41,18 @@ class Suffrage(Enum):
 class Member:
     """One member of the cluster."""
 
-    #: Random number of 63 bits, never used again once removed.
+    #: A random 63-bit number that is never reused.
     raft_id: int
-    #: Id of the node in the store and in its certificate.
+    #: ID of the node in the store and in its certificate.
     node_id: str
-    #: `host:port` where other members reach it; empty while it needs none.
+    #: The `host:port` at which other members reach it. May be empty in a single-member cluster.
     address: str = ""
-    #: Voter, or learner that only follows.
+    #: Whether it is a voter or a learner.
     suffrage: Suffrage = Suffrage.VOTER
 
 
 class MembershipAction(Enum):
-    """What a change of membership does. One change is in flight at a time."""
+    """The type of a membership change. Only one change can be in flight at a time."""
 
     ADD_LEARNER = "add learner"
     PROMOTE = "promote learner to voter"
@@ -63,7 +63,7 @@ class MembershipAction(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """One change of one member."""
+    """A change to a single member."""
 
     action: MembershipAction
     member: Member
@@ -71,47 +71,45 @@ class MembershipChange:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What became of a proposal."""
+    """The result of a successful proposal."""
 
-    #: Its place in the log.
+    #: Log index of the entry.
     index: int
     #: Term of the leader that wrote it.
     term: int
-    #: What the state machine's `apply` returned for it.
+    #: The return value of `StateMachine.apply`.
     result: object
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipChange:
-    """Who leads now, as this member knows it."""
+    """The current leadership, as seen by this member."""
 
-    #: The present term.
     term: int
-    #: True when this member leads and has applied every entry of its log.
+    #: Whether this member is the leader and has applied all entries from earlier terms.
     is_leader: bool
-    #: Raft id of the leader, None when none is known.
+    #: Raft ID of the leader, or None if unknown.
     leader_id: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """How the leader sees another member."""
+    """The leader's view of another member."""
 
-    #: Which one.
     raft_id: int
-    #: Last entry known to be on its disk.
+    #: Highest index known to be persisted on the member.
     match_index: int
-    #: How it is sent to: "probe", "replicate" or "snapshot".
+    #: The replication state: "probe", "replicate" or "snapshot".
     pace: str
-    #: It was heard of within an election timeout.
+    #: Whether the member responded within the last election timeout.
     reachable: bool
-    #: It follows closely enough to be made a voter.
+    #: Whether the member has caught up enough to be promoted.
     caught_up: bool
 
 
 @dataclass(frozen=True, slots=True)
 class EngineStatus:
-    """A view of the engine at one moment, for status pages and metrics."""
+    """A point-in-time view of the engine, for status output and metrics."""
 
     member_id: int
     role: Role
@@ -123,26 +121,29 @@ class EngineStatus:
     last_snapshot_index: int
     waiting_proposals: int
     members: tuple[Member, ...]
-    #: On the leader alone: how far the others have come.
+    #: Progress of the other members. Only set on the leader.
     peers: tuple[PeerProgress, ...] = ()
-    #: Raft ids that belonged to members once.
+    #: Raft IDs of former members.
     removed_ids: frozenset[int] = frozenset()
     #: Why the engine stopped itself, for example because this member was removed. Empty otherwise.
     failure: str = ""
 
 
 class StateMachine(Protocol):
-    """What the log is applied to. Every method must depend on its arguments and the state alone."""
+    """The replicated state machine. Every method must be deterministic."""
 
     def apply(self, index: int, term: int, data: bytes) -> object:
-        """Apply a committed entry. Called on the event loop, in order.
+        """Applies a committed entry. Called on the event loop, in log order.
 
-        A raise is fatal (`ApplyFailed`): a refusal must be a result.
+        Exceptions are fatal (`ApplyFailed`). To reject an entry, return a result that says so.
         """
         ...
 
     def snapshot(self) -> SnapshotWriter:
-        """Take a consistent view, cheaply, on the event loop; return what writes it out, in a worker thread."""
+        """Captures a consistent view and returns a function that writes it.
+
+        Runs on the event loop, so must be cheap.
+        """
         ...
 
     def restore(self, stream: BinaryIO) -> SnapshotInstaller:
@@ -151,104 +152,104 @@ class StateMachine(Protocol):
 
 
 class Observer:
-    """Receives measurements; the methods do nothing until overridden. They must be quick and must not raise.
+    """Hooks for metrics, which do nothing by default. Overrides must be fast and must not raise.
 
-    `synced`, `log_rolled` and `snapshot_written` are called from worker threads, the others on the event loop.
+    `synced`, `log_rolled` and `snapshot_written` may be called from worker threads, the others on the event loop.
     """
 
     def committed(self, duration_s: float) -> None:
-        """A proposal was committed and applied, this long after it was handed in."""
+        """Records the time from submitting a proposal until it was applied."""
 
     def synced(self, duration_s: float, entries: int, size_bytes: int) -> None:
-        """A batch was written and synced."""
+        """Records that a batch was written and synced."""
 
     def log_rolled(self, segments: int) -> None:
-        """A new segment was begun, so that this many exist."""
+        """Records the number of segments after a new one was started."""
 
     def snapshot_written(self, duration_s: float, size_bytes: int) -> None:
-        """A snapshot was written, synced and named."""
+        """Records that a snapshot was saved."""
 
     def snapshot_failed(self) -> None:
-        """A snapshot could not be written; the log is kept."""
+        """Records that a snapshot could not be written."""
 
     def proposal_failed(self, error_name: str) -> None:
-        """A proposal raised an error of this name."""
+        """Records the class name of the error that a proposal raised."""
 
     def election_begun(self) -> None:
-        """This member stands for election."""
+        """Records that this member started a campaign."""
 
     def loop_stalled(self, duration_s: float) -> None:
-        """The event loop did nothing for so long."""
+        """Records how long the event loop was blocked."""
 
     def snapshot_sent(self, *, ok: bool) -> None:
-        """A snapshot arrived at another member, or could not be sent."""
+        """Records whether a snapshot was delivered to another member."""
 
     def snapshot_installed(self, duration_s: float) -> None:
-        """A snapshot of the leader took the place of this member's state."""
+        """Records that a snapshot from the leader replaced the local state."""
 
 
 class ConsensusEngine(Protocol):
     """A replicated log with one writer at a time."""
 
     async def start(self) -> None:
-        """Recover state from disk and take part.
+        """Recovers the state from disk and starts participating in the cluster.
 
         Raises:
-            StorageError: the state folder cannot be used; nothing in it was changed.
-            FatalError: it failed while being recovered.
+            StorageError: The state directory is unusable. It was not modified.
+            FatalError: The engine failed during recovery.
         """
         ...
 
     async def stop(self) -> None:
-        """Finish the write under way, drop the others as `OutcomeUnknown`, release the folder. May be called twice."""
+        """Finishes the current write, fails the remaining proposals and releases the directory. Idempotent."""
         ...
 
     async def wait_stopped(self) -> None:
-        """Return when the engine was stopped.
+        """Waits for the engine to stop.
 
         Raises:
-            FatalError: it stopped by itself; the process must end.
+            FatalError: The engine failed, and the process must exit.
         """
         ...
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """Write one entry; return once it is durable and applied.
+        """Proposes an entry and waits until it is durable and applied.
 
         Raises:
-            NotLeader, ProposalTooLarge, ProposalQueueFull, EngineStopped: nothing was written.
-            OutcomeUnknown: leadership, the engine or `timeout_s` ended before the outcome was known.
+            NotLeader, ProposalTooLarge, ProposalQueueFull, EngineStopped: Nothing was written.
+            ProposalOutcomeUnknown: Leadership was lost, the engine stopped or `timeout_s` expired.
         """
         ...
 
     async def read_barrier(self) -> int:
-        """Return an index at which a local read is linearizable; everything up to it is applied.
+        """Waits until a local read is linearizable, and returns the applied index.
 
         Raises:
-            NotLeader, ReadUnconfirmed, EngineStopped: this member cannot vouch for its state.
+            NotLeader, ReadUnconfirmed, EngineStopped: The local state may be stale.
         """
         ...
 
     def status(self) -> EngineStatus:
-        """The state of the engine now."""
+        """Returns the current status."""
         ...
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:
-        """Who leads now, then each change, until the engine ends. A slow reader sees the latest change only."""
+        """Yields the current leadership, then every change until the engine stops. Slow readers skip to the latest."""
         ...
 
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
-        """Change one member through the log.
+        """Proposes a membership change and waits until it is applied.
 
         Raises:
-            MembershipError: the change is refused; nothing was changed.
-            ProposalError: as for `propose`.
+            MembershipError: The change was refused.
+            ProposalError: As for `propose`.
         """
         ...
 
     async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
-        """Hand leadership to another voter.
+        """Transfers leadership to another voter.
 
         Raises:
-            MembershipError: it cannot take over.
+            MembershipError: The target cannot take over.
         """
         ...

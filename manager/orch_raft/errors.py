@@ -1,37 +1,16 @@
-"""What can go wrong in consensus, and who must act on it.
+"""Consensus errors, grouped by how the caller should react.
 
-RaftError
-├── ProposalError            a write or read was not done, or may not have been done
-│   ├── NotLeader            raised before anything was written: ask `leader_id` instead
-│   ├── ProposalTooLarge     raised before anything was written: make the proposal smaller
-│   ├── ProposalQueueFull    raised before anything was written: slow down, try again
-│   ├── OutcomeUnknown       the write may or may not take effect: read before repeating it
-│   ├── EngineStopped        raised before anything was written: the engine is stopped or has failed
-│   └── ReadUnconfirmed      a read barrier found no leader that would confirm it: try again, or read what may be old
-├── MembershipError          a change of members was refused
-├── SnapshotRefused          a snapshot that the leader sends cannot be taken now; it sends it again
-├── StorageError             the state folder cannot be used as it is; nothing in it was changed
-│   ├── NotFounded           there is no cluster in the folder
-│   ├── AlreadyFounded       there is one already
-│   ├── FolderInUse          another process holds it
-│   ├── DataKeyError         the key that decrypts it is missing, unreadable or another one
-│   │   └── StateLocked      the data key is sealed: the unlock key is missing or another one
-│   ├── LogCorrupt           a record that was acknowledged cannot be read
-│   ├── SnapshotCorrupt      a snapshot cannot be read
-│   └── MemberFileCorrupt    the file that says which member this is cannot be read
-└── FatalError               the process must stop: it can keep no promise any more
-    ├── DurabilityLost       a write or sync failed; what the disk holds is unknown
-    ├── ApplyFailed          the state machine raised on a committed entry
-    ├── Removed              this member was removed from the cluster
-    ├── EngineDefect         the engine raised what it should not
-    └── SafetyBroken         members disagree about what is committed
+- `ProposalError`: a write or read failed. Nothing was written, except possibly after `ProposalOutcomeUnknown`.
+- `MembershipError`, `SnapshotRefused`: a request was refused and had no effect.
+- `StorageError`: the state directory is unusable and needs an operator. It was not modified.
+- `FatalError`: the engine can no longer keep its guarantees, and the process must exit.
 """
 
 from pathlib import Path
 
 
 class RaftError(Exception):
-    """Base of every error of this package."""
+    """The base class of this package's errors."""
 
 
 class ProposalError(RaftError):
@@ -39,12 +18,12 @@ class ProposalError(RaftError):
 
 
 class NotLeader(ProposalError):
-    """This member does not lead, so it may not write."""
+    """This member cannot accept writes because it is not the leader."""
 
     def __init__(self, leader_id: int | None, member_id: int) -> None:
-        #: The member that leads, or None when none is known.
+        #: ID of the leader, or None if unknown.
         self.leader_id = leader_id
-        where = f"member {leader_id:x} leads" if leader_id is not None else "no leader is known"
+        where = f"the leader is member {leader_id:x}" if leader_id is not None else "no leader is known"
         super().__init__(
             f"cannot write through member {member_id:x}: it is not the leader ({where}); "
             f"send the request to the leader, or try again once one is elected"
@@ -52,34 +31,32 @@ class NotLeader(ProposalError):
 
 
 class ProposalTooLarge(ProposalError):
-    """A proposal is over the bound on its size."""
+    """A proposal exceeds the size limit."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
         super().__init__(
-            f"cannot propose {size_bytes} bytes: one proposal holds at most {limit_bytes} bytes; "
-            f"split the change into several"
+            f"cannot propose {size_bytes} bytes: the limit is {limit_bytes} bytes; split the change into smaller ones"
         )
 
 
 class ProposalQueueFull(ProposalError):
-    """Too many proposals wait already."""
+    """Too many proposals are pending."""
 
     def __init__(self, waiting: int) -> None:
         super().__init__(
-            f"cannot take another proposal: {waiting} wait to be written already, "
-            f"so the disk is slower than the writers; try again later, and batch changes"
+            f"cannot accept another proposal: {waiting} are already waiting for the disk; try again later, or "
+            "batch your changes"
         )
 
 
 class ProposalOutcomeUnknown(ProposalError):
-    """A proposal was handed to the log, and its fate was not learnt."""
+    """A proposal may or may not have been committed."""
 
     def __init__(self, why: str) -> None:
         super().__init__(
-            f"the outcome of the write is unknown: {why}; "
-            f"it may still take effect, so read the state before repeating it"
+            f"the outcome of the write is unknown: {why}; it may still take effect, so check the state before retrying"
         )
 
 
@@ -87,62 +64,58 @@ class EngineStopped(ProposalError):
     """The engine was not started, was stopped, or has failed."""
 
     def __init__(self, why: str) -> None:
-        super().__init__(f"consensus is not running: {why}; start the manager again")
+        super().__init__(f"consensus is not running: {why}; restart the manager")
 
 
 class ReadUnconfirmed(ProposalError):
-    """No leader confirmed in time that this member's state is not old."""
+    """No leader confirmed in time that the local state is up to date."""
 
     def __init__(self, leader_id: int | None) -> None:
         self.leader_id = leader_id
-        who = "no leader is known" if leader_id is None else f"the leader, member {leader_id:x}, did not confirm it"
-        super().__init__(
-            f"cannot vouch that a read would be current: {who}; try again, or ask for what may be old (--stale)"
-        )
+        who = "no leader is known" if leader_id is None else f"the leader (member {leader_id:x}) did not confirm it"
+        super().__init__(f"cannot guarantee an up-to-date read: {who}; try again, or use --stale to accept stale data")
 
 
 class MembershipError(RaftError):
-    """A change of the members was refused; nothing was changed."""
+    """A membership change or leadership transfer was refused."""
 
 
 class SnapshotRefused(RaftError):
-    """A snapshot that the leader sends cannot be taken now."""
+    """A snapshot from the leader cannot be accepted right now. The leader will retry."""
 
 
 class StorageError(RaftError):
-    """The state folder cannot be used as it stands."""
+    """The state directory is unusable."""
 
 
 class NotFounded(StorageError):
-    """The state folder holds no cluster."""
+    """The state directory does not contain a cluster."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(
-            f"no cluster in {folder}: it holds no snapshot and no log; found a cluster there, or join one, first"
-        )
+        super().__init__(f"no cluster in {folder}: it contains no snapshot and no log; create or join a cluster first")
 
 
 class AlreadyFounded(StorageError):
-    """The state folder holds a cluster already."""
+    """The state directory already contains a cluster."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(
-            f"cannot found a cluster in {folder}: it holds one already; "
-            f"leave that cluster first, or name another folder"
+            f"cannot create a cluster in {folder}: it already contains one; leave that cluster first, or use "
+            "another directory"
         )
 
 
 class FolderInUse(StorageError):
-    """Another process works in the state folder."""
+    """Another process has locked the state directory."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(
-            f"cannot open {folder}: another process has it locked; stop the other manager, or name another folder"
+            f"cannot open {folder}: another process has locked it; stop the other manager, or use another directory"
         )
 
 
 class DataKeyError(StorageError):
-    """The key that decrypts the state folder cannot be had."""
+    """The key that decrypts the state directory is missing, unreadable or wrong."""
 
 
 class StateLocked(DataKeyError):
@@ -150,22 +123,22 @@ class StateLocked(DataKeyError):
 
     def __init__(self, file: Path, why: str) -> None:
         super().__init__(
-            f"cannot decrypt the state folder: {file} is sealed, and {why}; "
-            f"give this manager the unlock key of its cluster (`orch cluster unlock`)"
+            f"cannot decrypt the state directory: {file} is sealed and {why}; run `orch cluster unlock` with "
+            "the cluster's unlock key"
         )
 
 
 class LogCorrupt(StorageError):
-    """A record of the log that had been acknowledged cannot be read back."""
+    """An acknowledged log record cannot be read."""
 
     def __init__(self, file: Path, offset_bytes: int, why: str) -> None:
-        #: The segment.
+        #: The corrupt segment.
         self.file = file
-        #: Where in it.
+        #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
         super().__init__(
-            f"the log is damaged: {file} at byte {offset_bytes}: {why}; nothing was changed. "
-            f"Check the disk; then restore this manager from a backup, or remove it and let it join again"
+            f"the log is corrupt: {file} at byte {offset_bytes}: {why}; nothing was changed. Check the disk, "
+            "then restore this manager from a backup, or remove it and rejoin the cluster"
         )
 
 
@@ -173,83 +146,83 @@ class SnapshotCorrupt(StorageError):
     """A snapshot cannot be read back."""
 
     def __init__(self, file: Path, offset_bytes: int, why: str) -> None:
-        #: The snapshot.
+        #: The corrupt snapshot.
         self.file = file
-        #: Where in it.
+        #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
         super().__init__(
-            f"the snapshot is damaged: {file} at byte {offset_bytes}: {why}; nothing was changed. "
-            f"Check the disk; then restore this manager from a backup, or remove it and let it join again"
+            f"the snapshot is corrupt: {file} at byte {offset_bytes}: {why}; nothing was changed. Check the "
+            "disk, then restore this manager from a backup, or remove it and rejoin the cluster"
         )
 
 
 class MemberFileCorrupt(StorageError):
-    """The file that says which member a state folder belongs to cannot be read."""
+    """The file that identifies the member cannot be read."""
 
     def __init__(self, file: Path) -> None:
         super().__init__(
-            f"cannot tell which member this is: {file} does not match its checksum; nothing was changed. "
-            f"Check the disk; then restore this manager from a backup, or remove it and let it join again"
+            f"cannot identify this member: {file} does not match its checksum; nothing was changed. Check the "
+            "disk, then restore this manager from a backup, or remove it and rejoin the cluster"
         )
 
 
 class FatalError(RaftError):
-    """The engine has stopped for good and the process must end."""
+    """The engine has failed permanently, and the process must exit."""
 
 
 class DurabilityLost(FatalError):
-    """A write, sync or rename in the state folder failed.
+    """A write, sync or rename in the state directory failed.
 
-    After a failed sync the kernel may have dropped the pages it could not write, so a second sync that
-    succeeds proves nothing. Only reading the file again, in a new process, tells what is there.
+    After a failed sync the kernel may drop the dirty pages, so a successful retry proves nothing. The only safe
+    recovery is to read the files again in a new process.
     """
 
     def __init__(self, action: str, cause: OSError) -> None:
         self.action = action
         super().__init__(
-            f"cannot {action}: {cause.strerror or cause}; what the disk holds is no longer known, "
-            f"so this process must stop. Make room or repair the disk, then start the manager again"
+            f"cannot {action}: {cause.strerror or cause}; the state on disk is now unknown, so this process "
+            "must stop. Free up space or repair the disk, then restart the manager"
         )
 
 
 class ApplyFailed(FatalError):
-    """The state machine raised on a committed entry, as it will on every member."""
+    """The state machine raised an exception on a committed entry."""
 
     def __init__(self, index: int, cause: BaseException) -> None:
         self.index = index
         super().__init__(
-            f"cannot apply log entry {index}: {type(cause).__name__}: {cause}; going on would make members differ, "
-            f"so this process must stop. This is a defect of orch, or an entry of a newer version: "
-            f"install that version, or report it"
+            f"cannot apply log entry {index}: {type(cause).__name__}: {cause}; this process must stop so that "
+            "the managers do not diverge. If a newer version of orch wrote the entry, install that version; "
+            "otherwise report this as a bug"
         )
 
 
 class Removed(FatalError):
-    """This member was removed from the cluster, for good."""
+    """This member was permanently removed from the cluster."""
 
     def __init__(self, member_id: int) -> None:
         super().__init__(
-            f"member {member_id:x} was removed from the cluster; this manager must stop. "
-            f"To be a manager again the node joins anew, with another id"
+            f"member {member_id:x} was removed from the cluster; this manager must stop. To become a manager "
+            "again, the node must rejoin with a new ID"
         )
 
 
 class EngineDefect(FatalError):
-    """The engine raised what it should not, and cannot vouch for what it holds in memory any more."""
+    """The engine raised an unexpected exception, so its in-memory state cannot be trusted."""
 
     def __init__(self, cause: BaseException) -> None:
         super().__init__(
-            f"consensus met a defect of its own: {type(cause).__name__}: {cause}; this process must stop. "
-            f"What is on disk is whole: start the manager again, and report this"
+            f"internal consensus error: {type(cause).__name__}: {cause}; this process must stop. The data on "
+            "disk is intact: restart the manager and report this as a bug"
         )
 
 
 class SafetyBroken(FatalError):
-    """Members disagree about what is committed, which consensus excludes. Raised before anything is overwritten."""
+    """A Raft safety property was violated. Raised before anything is overwritten."""
 
     def __init__(self, what: str) -> None:
         super().__init__(
-            f"the managers disagree about committed state: {what}; this process must stop. "
-            f"A disk has lost acknowledged data, two managers run on copies of one state folder, or this is a defect "
-            f"of orch: remove this manager and let it join again with an empty folder"
+            f"the managers disagree about committed state: {what}; this process must stop. Either a disk lost "
+            "acknowledged data, two managers are using copies of the same state directory, or orch has a "
+            "bug. Remove this manager and rejoin the cluster with an empty directory"
         )

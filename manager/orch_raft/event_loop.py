@@ -1,7 +1,7 @@
-"""The turns of a member: everything of the core happens in them, on the event loop, one after the other.
+"""The loop that drives the Raft core on the asyncio event loop.
 
-A turn steps what has arrived, takes what is proposed, and does what the core then says: sends, hands to the disk, and
-applies. What is slow is elsewhere: the disk in a thread (`log_writing`), snapshots in another (`snapshotting`).
+Each iteration steps incoming messages, submits proposals and processes the resulting Readys. Slow work runs in threads:
+log writes in `log_writing` and snapshots in `snapshotting`.
 """
 
 import asyncio
@@ -36,13 +36,13 @@ _log = logs.get("raft")
 
 
 class Turns:
-    """A member that runs, from when its state was read until it is stopped or fails.
+    """A running member, from recovery until it stops or fails.
 
     Args:
-        core: recovered; belongs to the turns alone from here on.
-        snapshot: what the state machine was restored from.
-        feed: told who leads.
-        failed: called once if the member cannot go on.
+        core: The recovered core. Only the loop may use it from now on.
+        snapshot: The snapshot that the state machine was restored from.
+        feed: Receives leadership changes.
+        failed: Called once on a fatal error.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Turns:
         self._failed = failed
         self.failure: FatalError | None = None
         self.running = False
-        #: No proposal is taken any more; what was taken is finished.
+        #: Set during shutdown, when no further proposals are appended.
         self.stopping = False
         self.membership = core.membership
         self.standing = Standing(feed, core.term)
@@ -86,7 +86,7 @@ class Turns:
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._watchdog = LoopWatchdog(options)
 
-    # ---- life ------------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Take turns from now on."""
@@ -96,7 +96,7 @@ class Turns:
         self.wake()
 
     async def finish(self, error: EngineStopped) -> None:
-        """Write what was begun, and refuse what waits."""
+        """Completes pending writes and fails the remaining requests."""
         self.stopping = True
         if self.failure is None:
             await self.writing.wait_idle()
@@ -106,19 +106,19 @@ class Turns:
         self._refuse_all(error)
 
     def halt(self) -> None:
-        """Take no more turns: what others say from now on is not heard."""
+        """Stops the loop and its timers. Later messages are ignored."""
         self.running = False
         for timer in self._timers.values():
             timer.cancel()
 
     async def close(self) -> None:
-        """Finish a snapshot that is under way; nobody need wait for room."""
+        """Waits for a snapshot in progress and releases anyone blocked on the inbox."""
         await self.snapshotter.close()
         await self.incoming.close()
         self.inbox.close()
 
     def fail(self, error: FatalError) -> None:
-        """Stop for good: nothing can be promised any more."""
+        """Stops the loop permanently and fails all pending requests."""
         if self.failure is not None:
             return
         self.failure = error
@@ -132,10 +132,10 @@ class Turns:
         self.book.refuse_waiting(error)
         self.barriers.stop(error)
 
-    # ---- turns -----------------------------------------------------------------------------------
+    # ---- iterations ------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Have a turn soon."""
+        """Schedules an iteration."""
         if not self._turn_scheduled and self.running:
             self._turn_scheduled = True
             asyncio.get_running_loop().call_soon(self._turn)
@@ -201,14 +201,14 @@ class Turns:
                 return
             proposed = core.propose([proposal.data for proposal in batch])
             if isinstance(proposed, Refused):
-                # They wait until there is room, leadership ends, or their time is over.
+                # They stay queued until there is room, leadership is lost or they time out.
                 self.book.put_back(batch)
                 return
             self.book.written(batch, proposed.first_index, proposed.term)
             self._batch_ends.append(proposed.last_index)
 
     def _handle(self, ready: Ready) -> None:
-        """Do what the core says; see `RaftNode` for the order."""
+        """Processes a Ready in the order that `RaftNode` requires."""
         if ready.messages:
             self.send(ready.messages)
         self.applier.add(ready.committed)
@@ -218,15 +218,15 @@ class Turns:
             raise Removed(self.core.raft_id)
         self.writing.add(ready)
 
-    # ---- what the writing tells --------------------------------------------------------------------
+    # ---- log writer events -----------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
-        """See `WritingEvents.leads`."""
+        """Whether this member had the leader role after the last iteration."""
         return self.standing.role is Role.LEADER
 
     def send(self, messages: Sequence[Message]) -> None:
-        """See `WritingEvents.send`."""
+        """Passes messages to the transport."""
         if not messages or self._transport is None:
             return
         snapshots = [message for message in messages if message.kind is MessageKind.SNAPSHOT]
@@ -241,11 +241,11 @@ class Turns:
         return self._storage.snapshots.pinned()
 
     def installing(self) -> None:
-        """See `WritingEvents.installing`."""
+        """Drops the unapplied entries, which the received snapshot supersedes."""
         self.applier.drop_waiting()
 
     def install(self, meta: SnapshotMeta, install: SnapshotInstaller | None) -> None:
-        """See `WritingEvents.install`."""
+        """Loads a received snapshot into the state machine."""
         started_s = time.monotonic()
         if install is not None:
             install()
@@ -256,25 +256,25 @@ class Turns:
         _log.info("raft.snapshot_installed", index=meta.index, term=meta.term)
 
     def installed(self) -> None:
-        """See `WritingEvents.installed`."""
+        """Adopts the membership of the received snapshot."""
         self.take_membership()
 
     def durable(self) -> None:
-        """See `WritingEvents.durable`."""
+        """Runs an iteration after a write has become durable."""
         if self.running:
-            # At once, not in a turn to come: somebody waits for what this commits.
+            # Run immediately, because callers are waiting for the entries that this commits.
             self._turn_now()
 
-    # ---- what follows from it ----------------------------------------------------------------------
+    # ---- state changes ---------------------------------------------------------------------------
 
     def take_membership(self) -> None:
-        """The core has another membership: let the transport know."""
+        """Passes the core's current membership to the transport."""
         self.membership = self.core.membership
         if self._transport is not None:
             self._transport.set_members({member.raft_id: member for member in self.membership.members})
 
     def best_successor(self) -> int:
-        """The voter that can take over soonest; this member itself when there is none."""
+        """Returns the most up-to-date reachable voter, or this member if there is none."""
         voters = {voter.raft_id for voter in self.membership.voters}
         able = [peer for peer in self.core.peers() if peer.reachable and peer.raft_id in voters]
         return max(able, key=lambda peer: peer.match).raft_id if able else self.core.raft_id
@@ -287,13 +287,13 @@ class Turns:
         self.barriers.applied(self.applier.index)
 
     def _follow_standing(self, core: RaftNode) -> None:
-        """Do what a new role asks for, then tell who leads."""
+        """Handles a role change and publishes the current leadership."""
         standing, before = self.standing, self.standing.role
         if standing.take(core):
             if standing.role is Role.LEADER:
                 self._batch_ends.clear()
             elif before is Role.LEADER:
-                self.book.drop_in_flight("this manager lost its leadership before it was committed")
+                self.book.drop_in_flight("this manager lost leadership before the write was committed")
                 self.book.refuse_waiting(NotLeader(standing.leader_id or None, core.raft_id))
             if standing.role is Role.PRE_CANDIDATE and before is Role.FOLLOWER:
                 self._observer.election_begun()
@@ -333,7 +333,7 @@ class Turns:
         if stalled_s:
             self._observer.loop_stalled(stalled_s)
             _log.warning("raft.event_loop_stalled", seconds=f"{stalled_s:.2f}")
-        # One, however late: who was not heard because nobody listened is not silent.
+        # Do not make up for missed ticks, or a local stall would make healthy peers look unreachable.
         self._ticks_due = 1
         self.book.expire(now_s)
         if self._watchdog.should_hand_over(now_s) and self.standing.is_leader:
@@ -342,6 +342,6 @@ class Turns:
         self.wake()
 
     def expect_expiry(self, timeout_s: float) -> None:
-        """A time-out shorter than a tick is kept as well."""
+        """Schedules an extra expiry check for a timeout shorter than one tick."""
         if timeout_s < self._options.tick_s:
             asyncio.get_running_loop().call_later(timeout_s + 0.001, lambda: self.book.expire(time.monotonic()))

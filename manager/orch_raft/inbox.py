@@ -1,4 +1,4 @@
-"""Messages of other members that wait to be stepped."""
+"""The queue of incoming messages."""
 
 import asyncio
 from collections import deque
@@ -9,7 +9,7 @@ from orch_raft.limits import EngineOptions
 
 
 class Inbox:
-    """Bounded by those who read from the network: they wait for room."""
+    """Messages waiting to be stepped. Producers apply backpressure by calling `wait_for_room`."""
 
     def __init__(self, options: EngineOptions) -> None:
         self._options = options
@@ -19,7 +19,7 @@ class Inbox:
         self._room.set()
 
     def put(self, messages: Sequence[Message]) -> None:
-        """Let some wait."""
+        """Queues messages."""
         self._messages.extend(messages)
         for message in messages:
             if message.entries:
@@ -28,7 +28,7 @@ class Inbox:
             self._room.clear()
 
     def take(self) -> list[Message]:
-        """All of them, in the order in which they came."""
+        """Removes and returns all messages in arrival order."""
         taken = list(self._messages)
         if taken:
             self._messages.clear()
@@ -37,9 +37,9 @@ class Inbox:
         return taken
 
     async def wait_for_room(self) -> None:
-        """Return when more may come, or nothing is taken any more."""
+        """Waits until the inbox is within its limits or closed."""
         await self._room.wait()
 
     def close(self) -> None:
-        """Nobody need wait."""
+        """Releases all waiting producers."""
         self._room.set()

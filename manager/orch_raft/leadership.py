@@ -7,7 +7,7 @@ from orch_raft.engine import LeadershipChange
 
 
 class LeadershipFeed:
-    """The latest change, and a wake-up for those who wait for the next. Holds nothing per watcher."""
+    """Broadcasts the latest leadership change to any number of watchers, without per-watcher state."""
 
     def __init__(self) -> None:
         self._latest: LeadershipChange | None = None
@@ -15,17 +15,17 @@ class LeadershipFeed:
         self._changed = asyncio.Event()
 
     def publish(self, change: LeadershipChange) -> None:
-        """Make a change known."""
+        """Publishes a change to all watchers."""
         self._latest = change
         self._wake()
 
     def close(self) -> None:
-        """End every watch, once it has seen the latest change."""
+        """Ends every watch after it has seen the latest change."""
         self._closed = True
         self._wake()
 
     async def watch(self) -> AsyncIterator[LeadershipChange]:
-        """The latest change, then each later one; a busy watcher misses all but the latest."""
+        """Yields the latest change and then each new one. A slow watcher skips to the latest."""
         seen: LeadershipChange | None = None
         while True:
             changed = self._changed

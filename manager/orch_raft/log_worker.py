@@ -1,6 +1,6 @@
-"""A thread that does one thing after the other for the event loop: what waits for the disk.
+"""A worker thread that runs blocking disk operations in order.
 
-Cheaper than an executor, as each write of the log passes through here.
+It has less overhead than an executor, which matters because every log write uses it.
 """
 
 import asyncio
@@ -12,35 +12,35 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-#: A job shorter than this holds up the event loop no more than handing it to the thread would.
+#: A job this short blocks the event loop no longer than dispatching it to the thread would.
 _QUICK_S = 0.001
-#: Jobs in a row that must have been quick before one is done on the loop: at most one slow sync in so many.
+#: Consecutive fast jobs required before one may run inline. Limits how often a slow sync blocks the loop.
 _TRUSTED_AFTER_JOBS = 32
-#: Called on the event loop with the result and the error, of which one is None.
+#: Called on the event loop with a job's result or error.
 Done = Callable[[Any, BaseException | None], None]
 
 
 class LogWorker:
-    """One thread. The caller bounds how much it is given."""
+    """A single worker thread. Its queue is unbounded, so callers must limit what they submit."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Done] | None] = SimpleQueue()
-        #: Jobs that the thread has been given and not reported; of the loop.
+        #: Submitted jobs that have not been reported yet. Only accessed on the event loop.
         self._pending = 0
-        #: Jobs in a row that were quick.
+        #: Number of consecutive fast jobs.
         self._quick_jobs = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
     def submit(self, job: Callable[[], Any], done: Done, *, brief: bool = False) -> None:
-        """Do a job in the thread, after those before it; tell on the loop what came of it.
+        """Runs a job after all earlier ones and reports its outcome on the event loop.
 
         Args:
-            job: what to do.
-            done: told on the loop, never before this returns.
-            brief: it is short work and one sync, for which nothing else on the loop need be done first. While the
-                disk is quick it is done at once on the loop: two hand-overs between threads cost as much as the sync.
+            job: The function to run.
+            done: The completion callback. It is never called before this method returns.
+            brief: Whether the job is a small write that may run inline while the disk is fast. Two thread switches can
+                cost as much as the sync.
         """
         if brief and not self._pending and self._quick_jobs >= _TRUSTED_AFTER_JOBS:
             result, error = self._timed(job)
@@ -50,7 +50,7 @@ class LogWorker:
         self._jobs.put((job, done))
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Do a job in the thread; return its result. It is done even if the caller gives up."""
+        """Runs a job in the thread and returns its result. Cancelling the caller does not cancel the job."""
         outcome: asyncio.Future[T] = self._loop.create_future()
 
         def done(result: Any, error: BaseException | None) -> None:
@@ -65,14 +65,14 @@ class LogWorker:
         return await outcome
 
     def close(self) -> None:
-        """End the thread once it has done what it was given."""
+        """Stops the thread after the queued jobs."""
         self._jobs.put(None)
 
     def _run(self) -> None:
         while (task := self._jobs.get()) is not None:
             job, done = task
             result, error = self._timed(job)
-            with contextlib.suppress(RuntimeError):  # the loop has ended
+            with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._report, done, result, error)
 
     def _report(self, done: Done, result: Any, error: BaseException | None) -> None:
@@ -80,11 +80,11 @@ class LogWorker:
         done(result, error)
 
     def _timed(self, job: Callable[[], Any]) -> tuple[Any, BaseException | None]:
-        """Do it; learn from how long it takes whether the disk can be waited for."""
+        """Runs a job and records whether it was fast."""
         began_s = time.perf_counter()
         try:
             return job(), None
-        except BaseException as error:  # a power loss in a test is no Exception
+        except BaseException as error:  # the waiting caller must see every failure
             return None, error
         finally:
             took_s = time.perf_counter() - began_s

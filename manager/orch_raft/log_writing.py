@@ -1,7 +1,7 @@
-"""What the core wants on the disk, and what may happen only once it is there.
+"""Persists Readys and releases the messages that depend on them.
 
-One batch is written with one sync; meanwhile the next one gathers. The leader's followers write at the same time as it
-does: its messages have left before.
+Readys that arrive during a sync form the next batch (group commit). The leader sends its entries first, so the
+followers write in parallel with it.
 """
 
 import asyncio
@@ -20,42 +20,42 @@ from orch_raft.log_worker import LogWorker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
 
-#: Data up to which a follower's batch may be written on the event loop, see `LogWorker.submit`.
+#: Largest batch that a follower may write on the event loop; see `LogWorker.submit`.
 _BRIEF_BYTES = 16 * 1024
 
 
 class WritingEvents(Protocol):
-    """Whom the writing tells; all on the event loop."""
+    """The log writer's callbacks. All run on the event loop."""
 
     @property
     def leads(self) -> bool:
-        """Whether this member leads."""
+        """Whether this member is the leader."""
 
     def send(self, messages: Sequence[Message]) -> None:
-        """These may leave now."""
+        """Sends messages that were waiting for a sync."""
 
     def installing(self) -> None:
-        """A received snapshot is about to be written: what waits to be applied is part of it."""
+        """Signals that a received snapshot is about to supersede the unapplied entries."""
 
     def install(self, meta: SnapshotMeta, install: SnapshotInstaller | None) -> None:
-        """A received snapshot is durable: put its state in place, when it holds one."""
+        """Loads the state, if any, of a received snapshot that is now durable."""
 
     def installed(self) -> None:
-        """The core goes on from a received snapshot."""
+        """Signals that the core has resumed from a received snapshot."""
 
     def durable(self) -> None:
-        """The core was told that something is durable."""
+        """Signals that the core was notified of a completed write."""
 
     def fail(self, error: FatalError) -> None:
-        """The disk refused, or something is wrong in here."""
+        """Reports a disk failure or an internal error."""
 
 
 class LogWriting:
-    """Between the core and the disk.
+    """Writes the core's Readys to storage in order.
 
     Args:
-        restore: reads a snapshot's state, in the thread.
-        synced_index: the last entry that was found on the disk.
+        restore: Reads the state of a snapshot in the worker thread.
+        synced_index: The last index recovered from disk.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class LogWriting:
         self._disk = disk
         self._events = events
         self._restore = restore
-        #: The last entry that is on this member's disk. What is applied may be ahead of it, a snapshot never.
+        #: The last index on the local disk. The applied index may be ahead of it, but a snapshot must not be.
         self.synced_index = synced_index
         self._waiting: deque[Ready] = deque()
         self._writing: tuple[Ready, ...] = ()
@@ -82,14 +82,14 @@ class LogWriting:
         self._failed = False
 
     def add(self, ready: Ready) -> None:
-        """Take what is to be written; what need not be, and follows nothing that must, is settled at once."""
+        """Queues a Ready, or completes it immediately if it needs no sync and no write is pending."""
         if ready.must_sync or self._writing or self._waiting:
             self._waiting.append(ready)
         else:
             self._settle_unsynced(ready)
 
     def write_next(self) -> None:
-        """Write what has gathered, if nothing is being written."""
+        """Starts writing the next batch unless a write is in progress."""
         if self._writing:
             return
         while self._waiting and not self._waiting[0].must_sync:
@@ -117,43 +117,43 @@ class LogWriting:
         self._append(entries, hard_state)
 
     async def wait_idle(self) -> None:
-        """Return when nothing is being written, or never will be."""
+        """Waits until all writes have completed or the writer has failed."""
         while (self._writing or self._waiting) and not self._failed:
             self._idle.clear()
             await self._idle.wait()
 
     async def write_last(self) -> None:
-        """Before the end: what needed no sync by itself is not thrown away.
+        """Writes any deferred hard state before shutdown.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         hard_state, self._unsynced_hard_state = self._unsynced_hard_state, None
         if hard_state is not None and not self._failed:
             await self._disk.run(partial(self._storage.log.append, (), hard_state))
 
     def stop(self) -> None:
-        """The engine failed: whatever the disk says now counts no more."""
+        """Ignores all further write results, after the engine has failed."""
         self._failed = True
         self._idle.set()
 
     def _append(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
         append = partial(self._storage.log.append, entries, hard_state)
         if self._events.leads:
-            # After what is on its way to the followers: their disks are waited for, this one seldom.
+            # Let the messages to the followers go out first: their writes are usually on the critical path.
             asyncio.get_running_loop().call_soon(self._disk.submit, append, self._written)
         else:
             brief = sum(len(entry.data) for entry in entries) <= _BRIEF_BYTES
             self._disk.submit(append, self._written, brief=brief)
 
     def _settle_unsynced(self, ready: Ready) -> None:
-        """Nothing is to be synced, and nothing earlier is outstanding."""
+        """Completes a Ready that needs no sync, deferring its hard state to the next batch."""
         self._unsynced_hard_state = ready.hard_state or self._unsynced_hard_state
         self._core.persisted(ready)
         self._events.send(ready.messages_after_sync)
 
     def _written(self, _result: object, error: BaseException | None) -> None:
-        """A batch is on stable storage: what depended on it may leave."""
+        """Notifies the core of a durable batch and sends the messages that waited for it."""
         if not self._succeeded(error):
             return
         readies, self._writing = self._writing, ()
@@ -164,7 +164,7 @@ class LogWriting:
         self._events.durable()
 
     def _write_snapshot(self, ready: Ready) -> SnapshotInstaller | None:
-        """In the thread: make a received snapshot durable, and read it."""
+        """Installs a received snapshot on disk and reads its state. Runs in the worker thread."""
         meta = ready.snapshot
         assert meta is not None
         self._storage.install_received(meta, ready.hard_state or self._unsynced_hard_state, ready.entries)

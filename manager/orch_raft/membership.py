@@ -1,4 +1,4 @@
-"""The members of the cluster, as snapshots and membership entries hold them."""
+"""Cluster membership and its encoding in snapshots and log entries."""
 
 from dataclasses import dataclass, replace
 
@@ -8,43 +8,43 @@ from orch_raft.engine import Member, MembershipAction, MembershipChange, Suffrag
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who belongs to the cluster, and who ever did."""
+    """The current and former members of the cluster."""
 
     #: Voters and learners.
     members: tuple[Member, ...]
-    #: Raft ids that were removed; never used again, or an old message could count as a new member's.
+    #: IDs of removed members. They are never reused, so an old message cannot be attributed to a new member.
     removed_ids: frozenset[int] = frozenset()
 
     def find(self, raft_id: int) -> Member | None:
-        """The member with an id."""
+        """Returns the member with this ID, if any."""
         return next((member for member in self.members if member.raft_id == raft_id), None)
 
     def refusal(self, change: MembershipChange) -> str | None:
-        """Why a change cannot be made to these members, None when it can."""
+        """Returns why a change is invalid, or None if it is valid."""
         present = self.find(change.member.raft_id)
         if change.action is MembershipAction.ADD_LEARNER:
             return self._addition_refusal(change.member.raft_id, present)
         if present is None:
-            return "it is no member"
+            return "it is not a member"
         votes = present.suffrage is Suffrage.VOTER
         if change.action is MembershipAction.PROMOTE and votes:
-            return "it votes already"
+            return "it is already a voter"
         if change.action is MembershipAction.DEMOTE and not votes:
-            return "it does not vote"
+            return "it is not a voter"
         loses_vote = change.action in {MembershipAction.DEMOTE, MembershipAction.REMOVE}
-        return "it is the only one that votes" if loses_vote and self.voters == (present,) else None
+        return "it is the only voter" if loses_vote and self.voters == (present,) else None
 
     def _addition_refusal(self, raft_id: int, present: Member | None) -> str | None:
         if raft_id in self.removed_ids:
-            return "its id was removed before, and ids are never used again"
+            return "its ID was removed and cannot be reused"
         if raft_id <= 0:
-            return "ids are positive numbers"
-        return "it is a member already" if present else None
+            return "its ID is not positive"
+        return "it is already a member" if present else None
 
     def after(self, change: MembershipChange) -> "Membership":
-        """The members after a change; the same ones when it cannot be made (`refusal` says why).
+        """Returns the membership after a change.
 
-        An entry that cannot be applied must change nothing on every member, rather than stop them all.
+        An invalid change is ignored, because raising an error would stop every member that applies the entry.
         """
         if self.refusal(change) is not None:
             return self
@@ -66,11 +66,11 @@ class Membership:
 
     @property
     def voters(self) -> tuple[Member, ...]:
-        """The members whose votes count."""
+        """The voting members."""
         return tuple(member for member in self.members if member.suffrage is Suffrage.VOTER)
 
     def to_bytes(self) -> bytes:
-        """Its form on disk, the same for equal values."""
+        """Encodes the membership deterministically."""
         message = raft_pb2.RaftMembership(removed=sorted(self.removed_ids))
         for member in sorted(self.members, key=lambda each: each.raft_id):
             message.members.add(
@@ -83,15 +83,15 @@ class Membership:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> "Membership":
-        """Read its form on disk.
+        """Decodes a membership.
 
         Raises:
-            ValueError: it is not one.
+            ValueError: The data is malformed.
         """
         try:
             message = raft_pb2.RaftMembership.FromString(data)
-        except Exception as error:  # protobuf's DecodeError derives from Exception alone
-            raise ValueError(f"not a membership: {error}") from error
+        except Exception as error:  # protobuf's DecodeError is not a ValueError
+            raise ValueError(f"invalid membership: {error}") from error
         members = tuple(
             Member(
                 raft_id=member.raft_id,
@@ -106,7 +106,7 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """What a snapshot covers: every entry up to `index`, which is of `term`."""
+    """The index and term of the last entry in a snapshot, and the membership at that point."""
 
     index: int
     term: int
@@ -124,7 +124,7 @@ _ACTIONS = {number: action for action, number in _ACTION_NUMBERS.items()}
 
 
 def encode_change(change: MembershipChange) -> bytes:
-    """A change as the data of an entry of kind MEMBERSHIP."""
+    """Encodes a change as the data of a MEMBERSHIP entry."""
     member = change.member
     return raft_pb2.RaftMembershipChange(
         action=_ACTION_NUMBERS[change.action],
@@ -138,18 +138,18 @@ def encode_change(change: MembershipChange) -> bytes:
 
 
 def decode_change(data: bytes) -> MembershipChange:
-    """The change in an entry's data.
+    """Decodes the data of a MEMBERSHIP entry.
 
     Raises:
-        ValueError: it is none, or one of a newer version.
+        ValueError: The data is malformed or was written by a newer version.
     """
     try:
         message = raft_pb2.RaftMembershipChange.FromString(data)
-    except Exception as error:  # protobuf's DecodeError derives from Exception alone
-        raise ValueError(f"not a change of membership: {error}") from error
+    except Exception as error:  # protobuf's DecodeError is not a ValueError
+        raise ValueError(f"invalid membership change: {error}") from error
     action = _ACTIONS.get(message.action)
     if action is None:
-        raise ValueError(f"unknown change of membership {message.action}; a newer version wrote it")
+        raise ValueError(f"unknown membership change {message.action}, written by a newer version")
     member = message.member
     suffrage = Suffrage.LEARNER if member.learner else Suffrage.VOTER
     return MembershipChange(action, Member(member.raft_id, member.node_id, member.address, suffrage))

@@ -1,4 +1,4 @@
-"""Who waits for what to be committed."""
+"""Tracks proposals from submission until they are applied."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ from orch_raft.log.records import Entry
 
 
 class Proposal:
-    """One caller's entry."""
+    """A proposed entry and the future that its caller awaits."""
 
     __slots__ = ("data", "deadline_s", "index", "outcome", "started_s", "term", "timeout_s")
 
@@ -24,13 +24,13 @@ class Proposal:
         self.term = 0
 
     def fail(self, error: Exception) -> None:
-        """Tell the caller, if it still waits."""
+        """Fails the proposal if its caller is still waiting."""
         if not self.outcome.done():
             self.outcome.set_exception(error)
 
 
 class ProposalBook:
-    """Proposals that wait to be taken into the log, and those in it that wait to be committed, by index."""
+    """The proposals waiting to be appended, and those in flight in index order."""
 
     def __init__(self) -> None:
         self.waiting: deque[Proposal] = deque()
@@ -41,12 +41,12 @@ class ProposalBook:
         return len(self.waiting) + len(self._in_flight)
 
     def add(self, proposal: Proposal) -> None:
-        """Let one wait to be taken."""
+        """Queues a proposal."""
         self.waiting.append(proposal)
         self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
     def take_batch(self, max_entries: int, max_bytes: int) -> list[Proposal]:
-        """The next ones, in order. Those whose callers have gone are dropped: they were never written."""
+        """Removes and returns the next batch, skipping proposals that were cancelled or have expired."""
         batch: list[Proposal] = []
         size_bytes = 0
         waiting = self.waiting
@@ -62,23 +62,23 @@ class ProposalBook:
         return batch
 
     def put_back(self, batch: list[Proposal]) -> None:
-        """Let a batch that was not taken wait again."""
+        """Returns a refused batch to the front of the queue."""
         self.waiting.extendleft(reversed(batch))
 
     def written(self, batch: list[Proposal], first_index: int, term: int) -> None:
-        """A batch is in the log, from an index on."""
+        """Marks a batch as appended to the log at `first_index`."""
         for index, proposal in enumerate(batch, first_index):
             proposal.index, proposal.term = index, term
         self._in_flight.extend(batch)
 
     def put_in_flight(self, proposal: Proposal, index: int, term: int) -> None:
-        """One is in the log that never waited."""
+        """Tracks a proposal that was appended without being queued."""
         proposal.index, proposal.term = index, term
         self._in_flight.append(proposal)
         self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
     def settle(self, entry: Entry, result: object) -> Proposal | None:
-        """An entry was applied: tell the one who proposed it, if it is of this member. By index and term, both."""
+        """Resolves and returns the local proposal, if any, that matches an applied entry's index and term."""
         in_flight = self._in_flight
         if not in_flight or in_flight[0].index > entry.index:
             return None
@@ -87,11 +87,11 @@ class ProposalBook:
             if not proposal.outcome.done():
                 proposal.outcome.set_result(Applied(entry.index, entry.term, result))
             return proposal
-        proposal.fail(ProposalOutcomeUnknown("another leader's entry took its place"))
+        proposal.fail(ProposalOutcomeUnknown("it was replaced by another leader's entry"))
         return self.settle(entry, result)
 
     def expire(self, now_s: float) -> None:
-        """Tell those that have waited too long."""
+        """Fails the proposals whose deadline has passed."""
         if now_s < self._next_deadline_s:
             return
         self._next_deadline_s = float("inf")
@@ -104,11 +104,11 @@ class ProposalBook:
                 self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
     def drop_in_flight(self, why: str) -> None:
-        """Leadership or the engine ended: whether these are committed is not known here."""
+        """Fails all in-flight proposals with `ProposalOutcomeUnknown`."""
         while self._in_flight:
             self._in_flight.popleft().fail(ProposalOutcomeUnknown(why))
 
     def refuse_waiting(self, error: ProposalError) -> None:
-        """Nothing of these was written."""
+        """Fails all proposals that have not been appended yet."""
         while self.waiting:
             self.waiting.popleft().fail(error)

@@ -1,8 +1,8 @@
-"""Going on after the quorum is lost for good: a member's own log makes it the only one.
+"""Recovery from a permanent loss of quorum (SwarmKit: raft.go, ForceNewCluster).
 
-Everything in its log counts as committed, also what was not: such entries were never acknowledged, and may take effect,
-as their writers were told ("outcome unknown"). The others are removed by entries of a new term, so that their ids are
-never used again, and what they still send is refused. (SwarmKit: raft.go, ForceNewCluster)
+The surviving member commits its entire log. This is safe for uncommitted entries, whose writers were told that the
+outcome is unknown. It then removes the other members in a new term, so their IDs are never reused and their messages
+are rejected.
 """
 
 from pathlib import Path
@@ -17,29 +17,29 @@ from orch_raft.membership import Membership, decode_change, encode_change
 from orch_raft.storage import RecoveredState, open_storage
 
 _log = logs.get("raft")
-#: Agents obey no leader of an older term than one they have obeyed, and the lost managers may have held elections that
-#: this one never heard of: what goes on alone leaves all of them behind.
+#: How far to advance the term. Agents reject a leader with an older term than they have seen, and the lost managers may
+#: have held elections that the survivor missed.
 TERMS_AHEAD = 1 << 20
 
 
 def force_new_cluster(
     folder: Path, *, files: Files | None = None, unlock_key: bytes | None = None, options: EngineOptions | None = None
 ) -> tuple[Member, ...]:
-    """Make the member whose state folder this is the only one. Twice is as once.
+    """Makes the owner of a state directory the only member of its cluster. Idempotent.
 
     Args:
-        folder: of a member that does not run.
-        files: the disk, for tests.
-        unlock_key: opens a sealed data key.
-        options: sizes of segments.
+        folder: The state directory of a stopped member.
+        files: The file system. Defaults to the real one.
+        unlock_key: Unseals the data keys.
+        options: Provides the segment size.
 
     Returns:
-        the members that were removed.
+        The members that were removed.
 
     Raises:
-        MembershipError: this member was removed, or has not received the cluster's state yet.
-        StorageError: the folder cannot be used; nothing in it was changed.
-        DurabilityLost: the disk refused.
+        MembershipError: This member was removed or has not received the cluster state yet.
+        StorageError: The directory is unusable. It was not modified.
+        DurabilityLost: A disk operation failed.
     """
     storage, recovered = open_storage(
         folder, files=files, options=options or EngineOptions(), observer=Observer(), unlock_key=unlock_key
@@ -50,8 +50,8 @@ def force_new_cluster(
         own = membership.find(own_id)
         if own is None:
             raise MembershipError(
-                f"cannot go on with member {own_id:x} alone: it is no member of the cluster in {folder}; "
-                f"recover another manager, or restore a backup"
+                f"cannot recover from member {own_id:x}: it is not a member of the cluster in {folder}; "
+                "recover another manager, or restore a backup"
             )
         others = tuple(member for member in membership.members if member.raft_id != own_id)
         changes = [MembershipChange(MembershipAction.REMOVE, member) for member in others]

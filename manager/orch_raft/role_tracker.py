@@ -1,4 +1,4 @@
-"""What this member is in the cluster, and what was said of it."""
+"""Tracks this member's role and publishes leadership changes."""
 
 from orch_model.support import logs
 from orch_raft.core.messages import NOBODY
@@ -10,10 +10,10 @@ _log = logs.get("raft")
 
 
 class Standing:
-    """Role, term and leader as the core had them after the last turn.
+    """The role, term and leader as of the last loop iteration.
 
     Args:
-        feed: told of each change.
+        feed: Receives leadership changes.
     """
 
     def __init__(self, feed: LeadershipFeed, term: int) -> None:
@@ -22,16 +22,16 @@ class Standing:
         self.term = term
         self.leader_id = NOBODY
         self._announced = LeadershipChange(0, is_leader=False, leader_id=None)
-        #: Last entry of the log when this member began to lead; once applied, it may act as leader.
+        #: The last index at the time of the election. Leadership is announced once it is applied.
         self._leads_from_index = 0
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads and has applied all that leaders before it committed."""
+        """Whether this member is the leader and has applied all entries from earlier terms."""
         return self._announced.is_leader
 
     def take(self, core: RaftNode) -> bool:
-        """Look at the core; whether role or term are others than before."""
+        """Copies the core's state and returns whether the role or the term changed."""
         changed = core.role is not self.role or core.term != self.term
         if changed and core.role is Role.LEADER:
             self._leads_from_index = core.last_index
@@ -39,18 +39,18 @@ class Standing:
         return changed
 
     def announce(self, applied_index: int) -> None:
-        """Tell who leads, once it is true in full."""
+        """Publishes the leadership if it has changed."""
         is_leader = self.role is Role.LEADER and applied_index >= self._leads_from_index
         change = LeadershipChange(self.term, is_leader=is_leader, leader_id=self.leader_id or None)
         if change != self._announced and (self.leader_id or self._announced.leader_id):
             self._publish(change)
 
     def announce_start(self) -> None:
-        """Tell it even when nobody is known to lead yet."""
+        """Publishes the initial state, even if no leader is known."""
         self._publish(LeadershipChange(self.term, is_leader=False, leader_id=self.leader_id or None))
 
     def end(self, role: Role) -> None:
-        """This member takes no part any more."""
+        """Sets the final role and closes the feed."""
         self.role, self.leader_id = role, NOBODY
         self._publish(LeadershipChange(self.term, is_leader=False, leader_id=None))
         self._feed.close()

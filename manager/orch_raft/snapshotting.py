@@ -1,4 +1,4 @@
-"""Snapshots of this member's own state, and those that the leader sends."""
+"""Takes local snapshots and receives snapshots from the leader."""
 
 import asyncio
 import time
@@ -20,9 +20,9 @@ _log = logs.get("raft")
 
 
 class Snapshotter:
-    """Takes snapshots when they are due, one at a time, and drops the log that they make needless.
+    """Takes snapshots one at a time and compacts the log.
 
-    While data keys are being changed a snapshot is due as soon as it covers everything under the old ones.
+    During a key rotation, a snapshot is due as soon as it would cover all entries encrypted with the old keys.
     """
 
     def __init__(
@@ -44,12 +44,12 @@ class Snapshotter:
         self._thread = LogWorker("raft-snapshot")
         self._task: asyncio.Task[None] | None = None
         self._closed = False
-        #: A snapshot at or after this index makes the old data keys needless.
+        #: The old data keys can be dropped once a snapshot reaches this index.
         self._retire_after: int | None = storage.log.last_index if storage.has_old_keys else None
         self._keys_retired = asyncio.Event()
 
     def is_due(self, applied_index: int, bytes_since: int) -> bool:
-        """Whether to take one now."""
+        """Returns whether a snapshot should be taken now."""
         if self._closed or (self._task is not None and not self._task.done()):
             return False
         since = applied_index - self.last_index
@@ -60,12 +60,12 @@ class Snapshotter:
     def take(
         self, meta: SnapshotMeta, taken: Callable[[SnapshotMeta, int], None], failed: Callable[[FatalError], None]
     ) -> None:
-        """Begin one.
+        """Starts a snapshot in the background.
 
         Args:
-            meta: what it covers: the state as it is now.
-            taken: told when it is durable, with the first index that the log keeps.
-            failed: told when the log cannot be written any more.
+            meta: Describes the current state of the state machine.
+            taken: Called with the first retained log index once the snapshot is durable.
+            failed: Called if log compaction fails.
         """
         self.last_index = meta.index
         write_state = self._state_machine.snapshot()
@@ -74,20 +74,20 @@ class Snapshotter:
         )
 
     def installed(self, meta: SnapshotMeta) -> None:
-        """A snapshot of the leader took the place of everything."""
+        """Records that a snapshot from the leader was installed."""
         self.last_index = max(self.last_index, meta.index)
 
     def retire_keys_after(self, index: int) -> None:
-        """Data keys were changed; what stands up to this index may need the old ones."""
+        """Schedules the removal of the old data keys, which entries through `index` may still need."""
         self._retire_after = index
         self._keys_retired.clear()
 
     async def wait_keys_retired(self) -> None:
-        """Return when the old data keys are forgotten, or the engine ends."""
+        """Waits until the old data keys are dropped or the engine stops."""
         await self._keys_retired.wait()
 
     async def close(self) -> None:
-        """Finish what is under way."""
+        """Waits for a snapshot in progress and stops the worker thread."""
         self._closed = True
         if self._task is not None:
             await asyncio.wait([self._task])
@@ -101,9 +101,9 @@ class Snapshotter:
         taken: Callable[[SnapshotMeta, int], None],
         failed: Callable[[FatalError], None],
     ) -> None:
-        """Save a snapshot, then drop the log that it makes needless.
+        """Saves a snapshot and compacts the log.
 
-        A failure costs no promise, as the log is kept: it is logged, and the next snapshot tries again.
+        A failed save is only logged. The log is kept, so nothing is lost, and the next snapshot tries again.
         """
         started_s = time.monotonic()
         storage = self._storage
@@ -131,7 +131,7 @@ class Snapshotter:
 
 
 class IncomingSnapshots:
-    """Writes what the leader sends to a side file, one snapshot at a time."""
+    """Stages snapshots from the leader on disk, one at a time."""
 
     def __init__(self, folder: SnapshotFolder) -> None:
         self._folder = folder
@@ -139,10 +139,10 @@ class IncomingSnapshots:
         self._taken: SnapshotMeta | None = None
 
     async def receive(self, message: Message, pieces: AsyncIterator[bytes]) -> None:
-        """Take a snapshot; when this returns it lies aside, whole. No other is taken until it is settled or discarded.
+        """Stages a complete snapshot. Others are refused until it is installed or discarded.
 
         Raises:
-            SnapshotRefused: another one is being received, or the disk refused.
+            SnapshotRefused: Another snapshot is being received, or a disk operation failed.
         """
         meta = message.snapshot
         if meta is None or self._taken is not None:
@@ -163,25 +163,25 @@ class IncomingSnapshots:
             raise
 
     def settled(self) -> None:
-        """The one that arrived was installed."""
+        """Records that the staged snapshot was installed."""
         self._taken = None
 
     def discard(self) -> None:
-        """The one that arrived is not wanted."""
+        """Removes the staged snapshot."""
         meta, self._taken = self._taken, None
         if meta is None:
             return
 
         def remove() -> None:
-            with suppress(OSError):  # what is left goes at the next start
+            with suppress(OSError):  # the next start removes leftovers
                 self._folder.discard_received(meta.index, meta.term)
 
         self._thread.submit(remove, _ignore)
 
     async def close(self) -> None:
-        """End once what is under way is done."""
+        """Stops the worker thread after its queued jobs."""
         self._thread.close()
 
 
 def _ignore(_result: object, _error: BaseException | None) -> None:
-    """Nobody waits."""
+    """Ignores the outcome of a clean-up job."""

@@ -1,10 +1,10 @@
-"""A member's state folder: the lock, the data keys, who it belongs to, the snapshots and the log.
+"""A member's state directory.
 
-lock        held while a process works here
-data.key    what decrypts the rest; mode 0600; sealed when the cluster has an unlock key
-member      raft id, and how far the folder has come
-snapshots/  the newest one counts
-log/        segments that go on from it
+lock        held by the process that uses the directory
+data.key    the data keys; mode 0600; sealed if autolock is on
+member      the Raft ID and the initialisation phase
+snapshots/  snapshots; only the latest is used
+log/        the log segments that follow it
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ _FOUNDING_TERM = 1
 
 @dataclass(slots=True)
 class Storage:
-    """An open state folder. Close it to let another process in. To be used by one thread at a time."""
+    """An open, locked state directory. Not thread-safe."""
 
     folder: Path
     files: Files
@@ -43,45 +43,45 @@ class Storage:
     snapshots: SnapshotFolder
     keyring: Keyring = field(repr=False)
     member: MemberFile
-    #: What seals the data keys; None keeps them in clear.
+    #: The key that seals the data keys, or None to store them in plaintext.
     unlock_key: bytes | None = field(default=None, repr=False)
 
     def close(self) -> None:
-        """Release the folder."""
+        """Closes the log and releases the lock."""
         self.log.close()
         self.lock.release()
 
     def install_received(self, meta: SnapshotMeta, hard_state: HardState | None, entries: Sequence[Entry] = ()) -> None:
-        """Make a snapshot that was received the member's own; the log begins anew after it.
+        """Installs a staged snapshot and resets the log to follow it.
 
-        The mark in the log is the moment at which it counts; a crash after that is completed at the next start.
+        The mark in the log is the commit point. After a crash, the next start completes the installation.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         self.log.append(entries, hard_state, ReceivedMark(meta.index, meta.term))
         self.snapshots.install(meta.index, meta.term)
         self._graduate()
 
     def seal_keys(self, unlock_key: bytes | None) -> None:
-        """Seal the data keys with another unlock key, or with none.
+        """Seals the data keys with a new unlock key, or unseals them if it is None.
 
         Raises:
-            DurabilityLost: the disk refused; the old file or the new one is there.
+            DurabilityLost: A disk operation failed. Either the old or the new file is in place.
         """
         self._write_keys(self.keyring, unlock_key)
         self.unlock_key = unlock_key
 
     def change_data_key(self) -> int:
-        """Encrypt with a new data key from now on; return the last index that may stand under an older one.
+        """Switches to a new data key and returns the last index that may use an older one.
 
-        Once a snapshot covers that index and the log is released through it, `retire_keys` forgets the older ones.
+        `retire_keys` can drop the older keys once the log is compacted through that index.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         keyring = self.keyring.with_new_key()
-        # The key is durable before anything is written under it.
+        # The key must be durable before anything is encrypted with it.
         self._write_keys(keyring, self.unlock_key)
         last_index = self.log.last_index
         self.snapshots.change_key(keyring)
@@ -91,14 +91,14 @@ class Storage:
 
     @property
     def has_old_keys(self) -> bool:
-        """Whether a change of the data key is not finished yet."""
+        """Whether a data key rotation is in progress."""
         return len(self.keyring.key_ids) > 1
 
     def retire_keys(self) -> bool:
-        """Forget the data keys that no file needs; True when only the current one is left.
+        """Drops unused data keys and returns whether only the current key remains.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         try:
             reduced = self.keyring.reduced_to(self.log.key_ids | self.snapshots.key_ids())
@@ -127,13 +127,13 @@ class Storage:
 
 @dataclass(frozen=True, slots=True)
 class RecoveredState:
-    """What a state folder held."""
+    """The state recovered from a state directory."""
 
-    #: What the newest snapshot covers; index 0 and no member for a joiner that has none yet.
+    #: Metadata of the latest snapshot, or `NO_SNAPSHOT` if a joining member has none yet.
     snapshot: SnapshotMeta
-    #: Stream of the state in it; None in the snapshot that founded the cluster, which has none.
+    #: The snapshot's state, or None if it has none, like the bootstrap snapshot.
     state: BinaryIO | None
-    #: What follows, and may begin before it.
+    #: The log, which may overlap the snapshot.
     log: RecoveredLog
 
 
@@ -152,10 +152,10 @@ def _has_snapshot(folder: Path, files: Files) -> bool:
 
 
 def is_founded(folder: Path, files: Files | None = None) -> bool:
-    """Whether the folder holds a member of a cluster: one that was founded here, or one that joins.
+    """Returns whether the directory has been bootstrapped or prepared for joining a cluster.
 
     Raises:
-        MemberFileCorrupt: it cannot be told.
+        MemberFileCorrupt: The member file cannot be read.
     """
     files = files or OsFiles()
     if _has_snapshot(folder, files):
@@ -165,12 +165,12 @@ def is_founded(folder: Path, files: Files | None = None) -> bool:
 
 
 def is_locked(folder: Path, files: Files | None = None) -> bool:
-    """Whether the folder can be opened with the unlock key of its cluster alone."""
+    """Returns whether opening the directory requires the cluster's unlock key."""
     return is_sealed(files or OsFiles(), folder / _KEY)
 
 
 def check_unlock_key(folder: Path, unlock_key: bytes, files: Files | None = None) -> None:
-    """Raise StateLocked when a key does not open the folder, DataKeyError when the key file cannot be read."""
+    """Raises `StateLocked` if the unlock key is wrong, or `DataKeyError` if the key file cannot be read."""
     read_key_file(files or OsFiles(), folder / _KEY, unlock_key)
 
 
@@ -185,28 +185,28 @@ def found_cluster(
     term: int = _FOUNDING_TERM,
     unlock_key: bytes | None = None,
 ) -> None:
-    """Make a new cluster of one member in an empty folder.
+    """Creates a single-member cluster in an empty directory.
 
-    The founding configuration is a snapshot at index 1 and not an entry: who joins later must receive it, and
-    can never replay the log from its first entry and believe that it is alone.
+    The initial membership is stored as a snapshot at index 1 rather than as a log entry. A joining member must
+    therefore receive a snapshot, and can never replay the log from the start and conclude that it is alone.
 
     Args:
-        folder: made if it is missing.
-        member: the first one.
-        files: the disk, for tests.
-        options: sizes.
-        write_state: writes the state to begin with, in the form of `StateMachine.snapshot`: a restored backup.
-        index: of the state in the backup; counting goes on from there, so that what names an index stays true.
-        term: of the leader that wrote the backup; the next one is larger.
-        unlock_key: seals the data key from the beginning.
+        folder: The state directory. Created if missing.
+        member: The first member.
+        files: The file system. Defaults to the real one.
+        options: Provides the segment and chunk sizes.
+        write_state: Writes the initial state when restoring a backup, like `StateMachine.snapshot`.
+        index: The backup's index. The log continues from it, so stored indexes remain valid.
+        term: The initial term. The first leader has a higher one.
+        unlock_key: Seals the data key.
 
     Raises:
-        AlreadyFounded: there is a cluster in the folder.
-        FolderInUse: another process works in it.
-        DurabilityLost: the disk refused.
+        AlreadyFounded: The directory already contains a cluster.
+        FolderInUse: Another process has locked the directory.
+        DurabilityLost: A disk operation failed.
     """
     if write_state is not None:
-        index = max(index, FOUNDING_INDEX + 1)  # the one at the founding index has no state
+        index = max(index, FOUNDING_INDEX + 1)  # a snapshot at the bootstrap index has no state
     files = files or OsFiles()
     options = options or EngineOptions()
     try:
@@ -225,29 +225,29 @@ def found_cluster(
         finally:
             lock.release()
     except OSError as error:
-        raise DurabilityLost(f"found a cluster in {folder}", error) from error
+        raise DurabilityLost(f"create a cluster in {folder}", error) from error
 
 
 def prepare_joiner(folder: Path, raft_id: int, *, files: Files | None = None, unlock_key: bytes | None = None) -> None:
-    """Make a folder for a member that joins a cluster; it waits for its first snapshot from the leader.
+    """Prepares the directory of a joining member, which then waits for a snapshot from the leader.
 
     Args:
-        folder: made if it is missing.
-        raft_id: random number of 63 bits, chosen once and told to the leader when asking to join.
-        files: the disk, for tests.
-        unlock_key: seals the data key from the beginning.
+        folder: The state directory. Created if missing.
+        raft_id: The random 63-bit ID that the member sends in its join request.
+        files: The file system. Defaults to the real one.
+        unlock_key: Seals the data key.
 
     Raises:
-        AlreadyFounded: there is a cluster in the folder.
-        FolderInUse: another process works in it.
-        DurabilityLost: the disk refused.
+        AlreadyFounded: The directory already contains a cluster.
+        FolderInUse: Another process has locked the directory.
+        DurabilityLost: A disk operation failed.
     """
     files = files or OsFiles()
     try:
         lock = _begin_folder(folder, files)
         try:
             create_key_file(files, folder / _KEY, unlock_key)
-            # Last: it is what makes the folder count.
+            # Written last, because it marks the directory as initialised.
             MemberFile(raft_id, MemberPhase.JOINING).write(files, folder / _MEMBER)
         finally:
             lock.release()
@@ -256,17 +256,17 @@ def prepare_joiner(folder: Path, raft_id: int, *, files: Files | None = None, un
 
 
 def member_id(folder: Path, files: Files | None = None) -> int | None:
-    """The raft id of the member in a folder, None when there is none or an older version made it.
+    """Returns the Raft ID in a directory, or None if it is uninitialised or predates the member file.
 
     Raises:
-        MemberFileCorrupt: it cannot be read.
+        MemberFileCorrupt: The member file cannot be read.
     """
     member = MemberFile.read(files or OsFiles(), folder / _MEMBER)
     return member.raft_id if member is not None and member.stage is not MemberPhase.FOUNDING else None
 
 
 def _begin_folder(folder: Path, files: Files) -> FolderLock:
-    """Lock a folder that holds no member, and clear away what an attempt that was cut short left."""
+    """Locks an uninitialised directory and removes the leftovers of an interrupted attempt."""
     for path in (folder, folder / _LOG, folder / _SNAPSHOTS):
         files.make_folder(path)
     lock = _lock(files, folder)
@@ -277,7 +277,7 @@ def _begin_folder(folder: Path, files: Files) -> FolderLock:
         for path in (folder / _LOG, folder / _SNAPSHOTS):
             for name in files.list(path):
                 files.remove(path / name)
-        # A key without a snapshot has encrypted nothing that counts.
+        # Without a snapshot, the key protects no data worth keeping.
         if _KEY in files.list(folder):
             files.remove(folder / _KEY)
     except BaseException:
@@ -294,11 +294,11 @@ def open_storage(
     observer: Observer,
     unlock_key: bytes | None = None,
 ) -> tuple[Storage, RecoveredState]:
-    """Lock a state folder and read what it holds, repairing what a crash left.
+    """Locks a state directory and recovers its contents, repairing the effects of a crash.
 
     Raises:
-        StorageError: it cannot be used; nothing in it was changed.
-        DurabilityLost: the disk refused.
+        StorageError: The directory is unusable. It was not modified.
+        DurabilityLost: A disk operation failed.
     """
     files = files or OsFiles()
     if not is_founded(folder, files):
@@ -340,7 +340,7 @@ def _open_locked(
     elif member is not None and member.stage is MemberPhase.JOINING:
         recovered = RecoveredState(SnapshotMeta(0, 0, Membership(())), None, log.recover(0, contents))
     else:
-        raise SnapshotCorrupt(folder / _SNAPSHOTS, 0, "this member had a snapshot, and there is none")
+        raise SnapshotCorrupt(folder / _SNAPSHOTS, 0, "this member had a snapshot, but it is missing")
     snapshots.remove_leftovers()
     if member is None:
         member = MemberFile(_only_member(folder, recovered.snapshot.membership), MemberPhase.FOUNDING)
@@ -351,7 +351,7 @@ def _open_locked(
 
 
 def _complete_received(folder: Path, snapshots: SnapshotFolder, contents: LogContents) -> None:
-    """Give a received snapshot its name, when a crash came between the mark in the log and that."""
+    """Completes a snapshot installation that crashed between writing the mark and renaming the file."""
     mark = contents.received
     if mark is None:
         return
@@ -359,14 +359,16 @@ def _complete_received(folder: Path, snapshots: SnapshotFolder, contents: LogCon
         snapshots.install(mark.index, mark.term)
     elif snapshots.is_empty() or snapshots.open_latest()[0].index < mark.index:
         raise SnapshotCorrupt(
-            folder / _SNAPSHOTS, 0, f"the log goes on from a received snapshot at index {mark.index}, which is missing"
+            folder / _SNAPSHOTS,
+            0,
+            f"the log continues from a received snapshot at index {mark.index}, which is missing",
         )
 
 
 def _only_member(folder: Path, membership: Membership) -> int:
-    """Whose folder it is, when an older version made it: that one served a single manager."""
+    """Returns the Raft ID for a directory from an older version, which only supported a single manager."""
     if len(membership.members) != 1:
-        raise SnapshotCorrupt(folder / _MEMBER, 0, "the file that says which member this is, is missing")
+        raise SnapshotCorrupt(folder / _MEMBER, 0, "the member file is missing")
     return membership.members[0].raft_id
 
 
@@ -377,4 +379,4 @@ def _check_never_founded(folder: Path, files: Files) -> None:
         return
     begun = MemberFile.read(files, folder / _MEMBER)
     if names and begun is None:
-        raise SnapshotCorrupt(folder / _SNAPSHOTS, 0, "there is a log, but no snapshot that it goes on from")
+        raise SnapshotCorrupt(folder / _SNAPSHOTS, 0, "there is a log, but no snapshot")

@@ -1,20 +1,20 @@
-"""Notices an event loop that stalls: a leader whose loop stands still holds up the whole cluster."""
+"""Detects event loop stalls. A stalled leader blocks the whole cluster."""
 
 from collections import deque
 
 from orch_raft.limits import EngineOptions
 
-#: Stalls within the window that make a leader hand over.
+#: Number of stalls within the window that triggers a leadership transfer.
 _STALLS = 3
 _WINDOW_S = 60.0
-#: Between two times that leadership is handed over for this reason.
+#: Minimum interval between such transfers.
 _PAUSE_S = 60.0
 
 
 class LoopWatchdog:
-    """Measures how late the engine's clock is.
+    """Measures how late the engine's ticks fire.
 
-    A delay of half an election timeout is a stall: a little more, and followers would elect another leader.
+    A delay of half an election timeout counts as a stall, because a longer one risks an election.
     """
 
     def __init__(self, options: EngineOptions) -> None:
@@ -25,7 +25,7 @@ class LoopWatchdog:
         self._handed_over_s = float("-inf")
 
     def tick(self, now_s: float) -> float:
-        """The clock has fired; for how long the loop stood still before, 0 when it did not."""
+        """Records a tick and returns the length of the preceding stall in seconds, or 0."""
         late_s = now_s - self._last_s - self._tick_s if self._last_s else 0.0
         self._last_s = now_s
         if late_s < self._stall_s:
@@ -34,7 +34,7 @@ class LoopWatchdog:
         return late_s
 
     def should_hand_over(self, now_s: float) -> bool:
-        """Whether there were too many stalls lately; True once a minute at most."""
+        """Returns whether recent stalls call for a leadership transfer. True at most once a minute."""
         often = len(self._stalls) == _STALLS and now_s - self._stalls[0] < _WINDOW_S
         if not often or now_s - self._handed_over_s < _PAUSE_S:
             return False

@@ -1,6 +1,5 @@
-"""Raft as a pure state machine: ticks and messages in, what to do out.
+"""Raft as a pure state machine: it takes ticks and messages and returns work for the driver.
 
-Nothing here opens a file or a socket, asks for the time, waits, or starts a thread; chance comes in as a
-`random.Random`. Begin with `node.RaftNode`, which says what its driver must do, then `ready.Ready`, `messages` and
-`state`.
+This package does no I/O, reads no clock and starts no threads. Randomness is injected as a `random.Random`. Start
+reading at `node.RaftNode`, then `ready.Ready`, `messages` and `state`.
 """

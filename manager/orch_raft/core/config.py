@@ -1,4 +1,4 @@
-"""What the core may be tuned by."""
+"""Configuration of the Raft core."""
 
 from dataclasses import dataclass
 
@@ -7,43 +7,43 @@ _MIB = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class CoreConfig:
-    """Bounds and timers. A tick is whatever period the driver calls `RaftNode.tick` at."""
+    """Limits and timers. A tick is one call to `RaftNode.tick`."""
 
-    #: This member, above 0.
+    #: ID of this member. Must be positive.
     raft_id: int
-    #: Without word from a leader for this long, and up to twice as long at random, a voter campaigns. A leader that has
-    #: not heard from a quorum for this long steps down.
+    #: The minimum election timeout; the actual one is randomised up to twice this value. A leader steps down if it has
+    #: not heard from a quorum for this long.
     election_ticks: int = 10
-    #: Between two heartbeats of a leader; well below `election_ticks`.
+    #: The heartbeat interval. Should be well below `election_ticks`.
     heartbeat_ticks: int = 1
-    #: Most data in one APPEND; a larger entry travels alone. Bounds the size of a message.
+    #: Maximum entry data in one APPEND. A larger entry is sent on its own.
     max_append_bytes: int = 1 * _MIB
-    #: Unanswered APPENDs to one follower. Bounds what a slow one makes others hold.
+    #: Maximum unacknowledged APPENDs per follower. Limits the memory that a slow follower ties up.
     max_inflight_appends: int = 256
-    #: Data in them.
+    #: Maximum unacknowledged entry data per follower.
     max_inflight_bytes: int = 16 * _MIB
-    #: Data of entries that a leader has taken and not committed; proposals beyond it are refused.
+    #: Maximum uncommitted entry data on the leader. Further proposals are refused.
     max_uncommitted_bytes: int = 64 * _MIB
-    #: Most data of committed entries in one `Ready`, at least one entry.
+    #: Maximum committed entry data in one `Ready`. A single entry may exceed it.
     max_apply_bytes: int = 4 * _MIB
-    #: Reads that may wait for confirmation; more are refused.
+    #: Maximum number of reads awaiting confirmation.
     max_waiting_reads: int = 4096
-    #: Data of entries kept in memory once they are on disk and applied; older ones are asked of `LogView`.
+    #: Maximum persisted and applied entry data kept in memory. Older entries are read through `LogView`.
     memory_bytes: int = 64 * _MIB
-    #: How far behind the leader's log a learner may be when it is promoted.
+    #: How far a learner may lag behind the leader and still be promoted.
     promotion_lag_entries: int = 1024
-    #: A leader tells its followers of a new commit index with the next APPEND, a heartbeat, or when the driver calls
-    #: `RaftNode.announce_commit`; otherwise at once.
+    #: If true, a new commit index is only sent with the next APPEND or heartbeat, or when the driver calls
+    #: `RaftNode.announce_commit`. If false, it is sent immediately.
     lazy_commit: bool = True
 
     def __post_init__(self) -> None:
-        """Refuse what could not work.
+        """Validates the configuration.
 
         Raises:
-            ValueError: a bound is out of range.
+            ValueError: A value is out of range.
         """
         if self.raft_id <= 0:
-            raise ValueError("raft_id must be above 0, which means nobody")
+            raise ValueError("raft_id must be positive")
         if self.heartbeat_ticks < 1 or self.election_ticks <= self.heartbeat_ticks:
             raise ValueError("election_ticks must be above heartbeat_ticks, which must be at least 1")
         bounds = (
@@ -55,4 +55,4 @@ class CoreConfig:
             self.max_waiting_reads,
         )
         if min(bounds) < 1:
-            raise ValueError("every bound must be at least 1")
+            raise ValueError("every limit must be at least 1")

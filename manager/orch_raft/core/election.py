@@ -1,6 +1,6 @@
-"""Elections (Raft paper, sections 5.2 and 5.4.1).
+"""Leader election (Raft paper, sections 5.2 and 5.4.1).
 
-With pre-vote (thesis, section 9.6) and the leader's lease (section 4.2.3).
+Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3).
 """
 
 from orch_raft.core.messages import NOBODY, Message, MessageKind
@@ -12,7 +12,7 @@ _ANSWERS = {MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_ANSWER, MessageKind.VOTE:
 
 
 def tick(state: MemberState) -> None:
-    """Campaign when nothing was heard of a leader for a whole timeout."""
+    """Advances the election timer and campaigns when it expires."""
     state.election_elapsed += 1
     if state.election_elapsed >= state.election_timeout:
         state.reset_election_timer()
@@ -21,12 +21,12 @@ def tick(state: MemberState) -> None:
 
 
 def may_campaign(state: MemberState) -> bool:
-    """Whether this member may stand for election."""
+    """Returns whether this member may start an election."""
     return not state.leads and state.may_be_needed and not state.removed and not state.installing
 
 
 def campaign(state: MemberState) -> None:
-    """Ask whether an election could be won, before any term is disturbed."""
+    """Starts the pre-vote phase, which checks that an election can be won before the term is incremented."""
     become_pre_candidate(state)
     state.votes[state.raft_id] = True
     if not _won(state):
@@ -36,21 +36,21 @@ def campaign(state: MemberState) -> None:
 
 
 def stand_for_election(state: MemberState, *, transferred: bool = False) -> None:
-    """Ask for votes in a new term."""
+    """Increments the term and requests votes."""
     become_candidate(state, transferred=transferred)
     _ask(state, MessageKind.VOTE, state.term)
 
 
 def own_vote_persisted(state: MemberState) -> None:
-    """The vote for itself is on disk, so it counts: after a crash it cannot be given to another."""
+    """Counts the candidate's own vote, now that a crash can no longer erase it."""
     if state.role is Role.CANDIDATE and state.raft_id not in state.votes:
         state.votes[state.raft_id] = True
         _judge(state)
 
 
 def _ask(state: MemberState, kind: MessageKind, term: int) -> None:
-    # A request for votes waits for the disk, as it claims a log: a candidate that lost its end in a crash must not be
-    # elected by answers to what it claimed before. A pre-vote elects nobody.
+    # A vote request advertises the log, so it waits for the sync. Otherwise a candidate could lose the tail of its log
+    # in a crash and still win on the earlier request. A pre-vote cannot elect anyone and need not wait.
     send = state.send_after_sync if kind is MessageKind.VOTE else state.send
     for voter_id in sorted(state.voter_ids):
         if voter_id != state.raft_id:
@@ -68,14 +68,14 @@ def _ask(state: MemberState, kind: MessageKind, term: int) -> None:
 
 
 def holds_lease(state: MemberState) -> bool:
-    """Whether a leader was heard of within the shortest election timeout, so that nobody should campaign."""
+    """Returns whether this member is the leader or has heard from one within the minimum election timeout."""
     return state.leads or (state.leader_id != NOBODY and state.election_elapsed < state.config.election_ticks)
 
 
 def handle_request(state: MemberState, message: Message) -> None:
-    """Answer a request for a vote or a pre-vote of the present term, or a pre-vote of a later one.
+    """Responds to a vote or pre-vote request for the current term, or a pre-vote request for a later one.
 
-    The candidate need not be a member as known here, which may be out of date (thesis, section 4.1).
+    The candidate need not be in the local membership, which may be out of date (thesis, section 4.1).
     """
     is_pre_vote = message.kind is MessageKind.PRE_VOTE
     free = (
@@ -101,7 +101,7 @@ def handle_request(state: MemberState, message: Message) -> None:
 
 
 def handle_answer(state: MemberState, message: Message) -> None:
-    """Count a vote, if it was given in this campaign."""
+    """Counts a vote if it belongs to the current campaign."""
     if message.kind is MessageKind.PRE_VOTE_ANSWER:
         if state.role is not Role.PRE_CANDIDATE or (not message.reject and message.term != state.term + 1):
             return
@@ -122,7 +122,7 @@ def _lost(state: MemberState) -> bool:
 
 
 def _judge(state: MemberState) -> None:
-    """Go on when a majority has answered alike. Only voters count."""
+    """Changes role once the vote is won or lost. Only voters count."""
     if _won(state):
         if state.role is Role.PRE_CANDIDATE:
             stand_for_election(state)

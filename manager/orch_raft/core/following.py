@@ -6,10 +6,10 @@ from orch_raft.core.state import MemberState
 
 
 def handle_append(state: MemberState, message: Message) -> None:
-    """Store a leader's entries if the one before them matches; else say where the logs may agree."""
+    """Appends the leader's entries if the previous entry matches, or rejects them with a hint."""
     log = state.log
     if message.index < log.commit:
-        # What is committed matches every leader.
+        # Committed entries match the log of every leader.
         _accept(state, message.sender, log.commit)
         return
     if not log.matches(message.index, message.log_term):
@@ -31,13 +31,16 @@ def handle_append(state: MemberState, message: Message) -> None:
     if log.membership_indexes != state.known_changes:
         reconfiguration.refresh(state)
     matched = message.index + len(message.entries)
-    # Only what was compared with the leader's may be committed by its word.
+    # Entries beyond this message have not been checked against the leader's log.
     log.commit_to(min(message.commit, matched))
     _accept(state, message.sender, matched)
 
 
 def _accept(state: MemberState, leader_id: int, index: int) -> None:
-    """Answer after the sync. One answer stands for all before it, as they are cumulative."""
+    """Queues an acknowledgement for after the sync.
+
+    Acknowledgements are cumulative, so it replaces the previous one.
+    """
     after_sync = state.outbox.after_sync
     if after_sync:
         last = after_sync[-1]
@@ -52,7 +55,7 @@ def _accept(state: MemberState, leader_id: int, index: int) -> None:
 
 
 def handle_heartbeat(state: MemberState, message: Message) -> None:
-    """Take over the commit index, which the leader bounded by what matches here."""
+    """Adopts the commit index, which the leader has capped at this follower's match index."""
     state.log.commit_to(message.commit)
     state.send(
         Message(MessageKind.HEARTBEAT_ANSWER, state.raft_id, message.sender, state.term, context=message.context)
@@ -60,7 +63,7 @@ def handle_heartbeat(state: MemberState, message: Message) -> None:
 
 
 def handle_snapshot(state: MemberState, message: Message) -> None:
-    """Install a snapshot that is ahead of everything known here to be committed."""
+    """Installs a snapshot if it is ahead of the local commit index."""
     meta = message.snapshot
     if meta is None:
         return
@@ -69,7 +72,7 @@ def handle_snapshot(state: MemberState, message: Message) -> None:
         _accept(state, message.sender, log.commit)
         return
     if log.matches(meta.index, meta.term):
-        # The log has it all, and perhaps more that was acknowledged: keep it (Raft paper, figure 13, rule 6).
+        # The log covers the snapshot and may hold later, acknowledged entries (Raft paper, figure 13, rule 6).
         log.commit_to(meta.index)
         _accept(state, message.sender, meta.index)
         return

@@ -1,4 +1,4 @@
-"""The member's log as the core sees it: recent entries in memory, older ones through `LogView`."""
+"""The core's view of the log: recent entries in memory, older ones through `LogView`."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -11,20 +11,20 @@ from orch_raft.membership import SnapshotMeta
 
 
 class RaftLog:
-    """Entries, and how far they were handed to disk, persisted, committed, handed out and applied."""
+    """The log entries and the persisted, commit and applied indexes."""
 
     def __init__(self, recovered: Recovered, view: LogView | None, memory_bytes: int) -> None:
         self._view = view
         self._memory_bytes = memory_bytes
-        #: The newest snapshot of this member.
+        #: The latest local snapshot.
         self.snapshot = recovered.snapshot
         self._entries: list[Entry] = []
-        #: Bytes of data up to and with the entry at the same place of `_entries`, counted from an arbitrary origin.
+        #: Cumulative data size in bytes for each element of `_entries`, from an arbitrary origin.
         self._ends: list[int] = []
         self._base_index = recovered.snapshot.index
         self._base_term = recovered.snapshot.term
         self._base_end = 0
-        #: Where entries of kind MEMBERSHIP stand that were not applied yet, in order.
+        #: Indexes of the unapplied MEMBERSHIP entries, in order.
         self.membership_indexes: list[int] = []
         #: Last index that was applied.
         self.applied = self._handed_out = self.snapshot.index
@@ -36,18 +36,20 @@ class RaftLog:
         self._sliced: tuple[int, int, Sequence[Entry]] = (0, 0, ())
 
     def _take_recovered(self, entries: Sequence[Entry]) -> None:
-        """Keep the entries that agree with the snapshot: it is committed, they may not be."""
+        """Loads the recovered entries after checking them against the snapshot."""
         snapshot = self.snapshot
         if not entries or entries[-1].index < snapshot.index:
             return
         first_index = entries[0].index
         if first_index > snapshot.index + 1:
-            raise ValueError(f"entries {snapshot.index + 1} to {first_index - 1}, after the snapshot, are missing")
+            raise ValueError(f"entries {snapshot.index + 1} to {first_index - 1} are missing after the snapshot")
         if first_index <= snapshot.index:
             own_term = entries[snapshot.index - first_index].term
             if own_term != snapshot.term:
-                raise ValueError(f"entry {snapshot.index} is of term {own_term}, the snapshot of term {snapshot.term}")
-            # The first one stands for what came before it, whose term nobody knows.
+                raise ValueError(
+                    f"entry {snapshot.index} has term {own_term}, but the snapshot has term {snapshot.term}"
+                )
+            # The first entry becomes the base, because the term of its predecessor is unknown.
             self._base_index, self._base_term = first_index, entries[0].term
             entries = entries[1:]
         self.append(entries)
@@ -57,28 +59,28 @@ class RaftLog:
 
     @property
     def last_index(self) -> int:
-        """The last entry."""
+        """The index of the last entry."""
         return self._base_index + len(self._entries)
 
     @property
     def last_term(self) -> int:
-        """Its term."""
+        """The term of the last entry."""
         return self._entries[-1].term if self._entries else self._base_term
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Data of the entries after the commit index."""
+        """The data size of the entries after the commit index."""
         return self.end_bytes(self.last_index) - self.end_bytes(self.commit)
 
     def end_bytes(self, index: int) -> int:
-        """Bytes of data up to and with an entry, from an arbitrary origin; differences count."""
+        """Returns the cumulative data size through `index`. Only differences between two results are meaningful."""
         place = index - self._base_index
         if place <= 0:
             return self._base_end
         return self._ends[min(place, len(self._ends)) - 1] if self._ends else self._base_end
 
     def term(self, index: int) -> int | None:
-        """Term of the entry at an index, None when there is none or it is held no longer."""
+        """Returns the term of an entry, or None if it does not exist or has been compacted."""
         place = index - self._base_index
         if place > 0:
             return self._entries[place - 1].term if place <= len(self._entries) else None
@@ -89,19 +91,19 @@ class RaftLog:
         return self._view.term(index) if self._view else None
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether the log has that very entry (Raft paper, section 5.3)."""
+        """Returns whether the log has an entry with this index and term (Raft paper, section 5.3)."""
         return self.term(index) == term
 
     def entry(self, index: int) -> Entry:
-        """An entry that is in memory, as those are that were not applied yet."""
+        """Returns an entry from memory. Unapplied entries are always in memory."""
         return self._entries[index - self._base_index - 1]
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends so is at least as complete as this one (Raft paper, section 5.4.1)."""
+        """Returns whether another log is at least as up to date as this one (Raft paper, section 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def slice(self, first_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Entries from an index on, at least one, up to a size; none when that index is held no longer."""
+        """Returns up to `max_bytes` of entries, but at least one unless `first_index` has been compacted."""
         place = first_index - self._base_index - 1
         if place < 0:
             return self._view.entries(first_index, self._base_index, max_bytes) if self._view else ()
@@ -114,10 +116,10 @@ class RaftLog:
         return entries
 
     def last_possible_match(self, index: int, term: int) -> tuple[int, int]:
-        """The last entry up to an index whose term is at most `term`, and its term (0 when that is held no longer).
+        """Returns the index and term of the last entry at or before `index` whose term is at most `term`.
 
-        Another log that has `term` at `index` can agree with this one there or before, nowhere after
-        (Raft paper, end of section 5.3: a whole term is skipped in one round).
+        A log that has `term` at `index` cannot match this one beyond that entry, so one round trip skips a whole term
+        (Raft paper, end of section 5.3). The returned term is 0 if the entry has been compacted.
         """
         while index > 0:
             own_term = self.term(index)
@@ -131,7 +133,7 @@ class RaftLog:
     # ---- writing ---------------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Put entries at the end."""
+        """Appends entries to the log."""
         self._entries.extend(entries)
         end = self._ends[-1] if self._ends else self._base_end
         for entry in entries:
@@ -141,10 +143,10 @@ class RaftLog:
                 self.membership_indexes.append(entry.index)
 
     def merge(self, entries: Sequence[Entry]) -> None:
-        """Store a leader's entries, of which the one before the first matches.
+        """Merges the leader's entries into the log. The entry that precedes them must match.
 
-        What is there already stays, as a late message may bring less than is stored; what conflicts goes, with all
-        after it (Raft paper, figure 2, AppendEntries 3 and 4).
+        Matching entries are kept, because a delayed message may carry fewer entries than are already stored. A
+        conflicting entry is removed with everything after it (Raft paper, figure 2, AppendEntries 3 and 4).
         """
         if not entries:
             return
@@ -158,7 +160,7 @@ class RaftLog:
                 return
             if not self.matches(entry.index, entry.term):
                 if entry.index <= self.commit:
-                    raise SafetyBroken(f"a leader sent another entry {entry.index} than the committed one")
+                    raise SafetyBroken(f"entry {entry.index} from the leader conflicts with a committed entry")
                 self._truncate(entry.index)
                 self.append(entries[place:])
                 return
@@ -173,7 +175,7 @@ class RaftLog:
         self._sliced = (0, 0, ())
 
     def commit_to(self, index: int) -> bool:
-        """Raise the commit index; whether it rose. It never falls, and never passes the end."""
+        """Advances the commit index, at most to the end of the log, and returns whether it changed."""
         index = min(index, self.last_index)
         if index <= self.commit:
             return False
@@ -181,7 +183,7 @@ class RaftLog:
         return True
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Begin again after a snapshot, which replaces the whole log."""
+        """Replaces the whole log with a snapshot."""
         self.snapshot = meta
         self._entries.clear()
         self._ends.clear()
@@ -190,21 +192,21 @@ class RaftLog:
         self.commit = self.persisted = self._handed_to_disk = self._handed_out = meta.index
         self._sliced = (0, 0, ())
 
-    # ---- handing out -----------------------------------------------------------------------------
+    # ---- output for Ready ------------------------------------------------------------------------
 
     def take_unwritten(self) -> Sequence[Entry]:
-        """Entries that were not handed to the disk yet; they count as handed now."""
+        """Returns the entries that have not been passed to storage yet. Each is returned once."""
         place = self._handed_to_disk - self._base_index
         self._handed_to_disk = self.last_index
         return self._entries[place:] if place < len(self._entries) else ()
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether `take_unwritten` would give any."""
+        """Whether `take_unwritten` would return any entries."""
         return self._handed_to_disk < self.last_index
 
     def take_committed(self, max_bytes: int) -> Sequence[Entry]:
-        """Committed entries that were not handed out yet, up to a size and at least one; they count as handed now."""
+        """Returns up to `max_bytes` of newly committed entries, but at least one. Each is returned once."""
         place = self._handed_out - self._base_index
         end = bisect_right(self._ends, self.end_bytes(self._handed_out) + max_bytes, place)
         end = min(max(end, place + 1), self.commit - self._base_index)
@@ -213,30 +215,30 @@ class RaftLog:
 
     @property
     def has_committed(self) -> bool:
-        """Whether `take_committed` would give any."""
+        """Whether `take_committed` would return any entries."""
         return self._handed_out < self.commit
 
     def persisted_to(self, index: int, term: int) -> None:
-        """What ends with this entry is on disk. It does not count if it has been replaced since."""
+        """Marks the log as persisted through an entry, unless that entry has since been replaced."""
         if index > self.persisted and self.matches(index, term):
             self.persisted = index
 
     def applied_to(self, index: int) -> None:
-        """Everything up to an index was applied."""
+        """Marks the log as applied through `index` and evicts old entries from memory."""
         self.applied = max(self.applied, index)
         if self.membership_indexes and self.membership_indexes[0] <= index:
             self.membership_indexes = [place for place in self.membership_indexes if place > index]
         if self._ends and self._ends[-1] - self._base_end > self._memory_bytes:
             keep_from = bisect_right(self._ends, self._ends[-1] - self._memory_bytes // 2)
-            # Without a view, what is forgotten can be had from the snapshot alone.
+            # Without a view, evicted entries are only available through the snapshot.
             self._forget(self._base_index + keep_from if self._view else self.snapshot.index)
 
     def compacted(self, first_index: int) -> None:
-        """The log on disk begins with this entry now."""
+        """Records that the log on disk now starts at `first_index`."""
         self._forget(min(first_index - 1, self.snapshot.index))
 
     def _forget(self, through_index: int) -> None:
-        """Drop entries from memory, but never one that is not applied and on disk."""
+        """Evicts entries from memory, provided that they are applied and persisted."""
         count = min(through_index, self.applied, self.persisted) - self._base_index
         if count <= 0:
             return

@@ -7,18 +7,15 @@ from orch_raft.log.records import Entry
 
 
 class LogView(Protocol):
-    """Older entries of this member's own log: those on disk that were applied here.
-
-    Must answer without waiting for long.
-    """
+    """Read access to persisted, applied entries that have been evicted from memory. Calls must not block for long."""
 
     def entries(self, first_index: int, last_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Entries from `first_index`, at least one, at most up to `last_index` and `max_bytes` of data.
+        """Returns entries from `first_index` through `last_index`, limited to `max_bytes` but at least one.
 
-        None at all when `first_index` is not held: the follower that needs it gets a snapshot.
+        The result is empty if `first_index` has been compacted. The follower then receives a snapshot.
         """
         ...
 
     def term(self, index: int) -> int | None:
-        """Term of the entry at an index, None when it is not held."""
+        """Returns the term of an entry, or None if it is unavailable."""
         ...

@@ -1,4 +1,4 @@
-"""What members say to each other."""
+"""The messages that members exchange."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -7,68 +7,65 @@ from enum import IntEnum
 from orch_raft.log.records import Entry
 from orch_raft.membership import SnapshotMeta
 
-#: The id of nobody, where an id is optional.
+#: Placeholder ID for no leader, no vote or no transfer target.
 NOBODY = 0
 
 
 class MessageKind(IntEnum):
-    """The kinds of message; the numbers are those of the wire's RaftMessageType."""
+    """The message types. The values match `RaftMessageType` in raft.proto."""
 
-    #: Entries to store, after a given one (Raft paper, AppendEntries).
+    #: AppendEntries in the Raft paper.
     APPEND = 1
     APPEND_ANSWER = 2
-    #: Would you vote for me? Changes no term (thesis, section 9.6).
+    #: Asks whether the receiver would grant its vote, without changing any term (thesis, section 9.6).
     PRE_VOTE = 3
     PRE_VOTE_ANSWER = 4
-    #: Vote for me (Raft paper, RequestVote).
+    #: RequestVote in the Raft paper.
     VOTE = 5
     VOTE_ANSWER = 6
-    #: I lead; commits no further than the receiver is known to match.
+    #: Asserts leadership and carries the commit index.
     HEARTBEAT = 7
     HEARTBEAT_ANSWER = 8
-    #: A snapshot: on the way out, send it to the receiver; on the way in, it has arrived whole and lies aside.
+    #: Outgoing: asks the driver to send a snapshot. Incoming: a complete snapshot has been staged on disk.
     SNAPSHOT = 9
-    #: Campaign at once: leadership is handed to you (thesis, section 3.10).
+    #: Tells the target of a leadership transfer to campaign immediately (thesis, section 3.10).
     TIMEOUT_NOW = 10
     #: A follower asks its leader for an index at which a read is linearizable (thesis, section 6.4).
     READ_INDEX = 11
     READ_INDEX_ANSWER = 12
-    #: You were removed from the cluster, for good.
+    #: Notifies the receiver that it was permanently removed from the cluster.
     REMOVED = 13
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message. Which attributes count depends on its kind; the others keep their defaults."""
+    """A Raft message. Fields that its kind does not use keep their defaults."""
 
-    #: What it is.
     kind: MessageKind
-    #: Raft id it comes from.
+    #: Raft ID of the sender.
     sender: int
-    #: Raft id it goes to.
+    #: Raft ID of the receiver.
     to: int
-    #: The sender's term; for PRE_VOTE and a granted PRE_VOTE_ANSWER the term that would be campaigned in.
+    #: The sender's term. In PRE_VOTE and a granted PRE_VOTE_ANSWER, the term of the proposed election.
     term: int
-    #: APPEND: index of the entry before `entries`. APPEND_ANSWER: last index that is stored and matches, or, if
-    #: `reject`, the `index` of the refused APPEND. PRE_VOTE, VOTE: the candidate's last index. READ_INDEX_ANSWER: the
-    #: index to wait for.
+    #: APPEND: the index before `entries`. APPEND_ANSWER: the last persisted matching index or, with `reject`, the
+    #: `index` of the rejected APPEND. PRE_VOTE and VOTE: the candidate's last index. READ_INDEX_ANSWER: the read index.
     index: int = 0
     #: Term of the entry at `index` in APPEND, PRE_VOTE, VOTE.
     log_term: int = 0
-    #: The leader's commit index in APPEND; in HEARTBEAT never above what the receiver is known to match.
+    #: The leader's commit index. In HEARTBEAT it is capped at the receiver's match index.
     commit: int = 0
-    #: Of an APPEND. The same object goes to each follower that is sent the same entries, so that a transport may encode
-    #: it once.
+    #: The entries of an APPEND. Messages with the same entries share one object, so the transport can encode it once.
     entries: Sequence[Entry] = ()
-    #: An answer that refuses.
+    #: Whether this response rejects the request.
     reject: bool = False
-    #: In a refused APPEND_ANSWER, the last index where the logs may agree.
+    #: In a rejecting APPEND_ANSWER, the last index at which the logs may match.
     hint_index: int = 0
-    #: Its term.
+    #: Term of the entry at `hint_index`.
     hint_term: int = 0
-    #: Names a read: in READ_INDEX and its answer the reader's own, in HEARTBEAT and its answer the leader's round.
+    #: Identifies the read in READ_INDEX, or the read round in HEARTBEAT. Responses echo it.
     context: bytes = b""
-    #: What a SNAPSHOT covers.
+    #: The metadata of a SNAPSHOT.
     snapshot: SnapshotMeta | None = None
-    #: In VOTE, the present leader asked for this election, so its lease does not count.
+    #: In VOTE, marks a leadership transfer, which overrides the leader lease.
     transfer: bool = False

@@ -1,4 +1,4 @@
-"""The member: the face of the core towards its driver."""
+"""The public interface of the Raft core, comparable to `RawNode` in etcd-io/raft."""
 
 import random
 from collections.abc import Sequence
@@ -17,41 +17,41 @@ from orch_raft.membership import Membership, SnapshotMeta
 
 
 class RaftNode:
-    """One member of a Raft cluster, without input or output of its own.
+    """One member of a Raft cluster. It performs no I/O.
 
-    The driver hands in ticks (`tick`), messages (`step`), proposals and reads, and after each burst of those takes a
-    `Ready` and does what it says:
+    The driver feeds it ticks (`tick`), messages (`step`), proposals and reads. It then takes a `Ready` and processes it
+    as follows:
 
     1. Send `messages`. Replication need not wait for the leader's own disk (thesis, section 10.2.1).
-    2. Install `snapshot` if there is one, then write `hard_state` and `entries` as one batch, hard state first, and
-       sync. Several Readys may share a batch and a sync, in their order. After a failed sync the process must end.
-    3. When that Ready and every earlier one are on stable storage: call `persisted(ready)`, then send
-       `messages_after_sync`. Where nothing is to be written and nothing earlier is outstanding this is at once.
-    4. Apply `committed` in order and call `applied(index)`. This need not wait for 2 or 3, but for the restored
-       snapshot. The core itself applies changes of membership, within `applied`.
-    5. Take own snapshots at or before `persisted_index`, so that the log on disk never ends before its snapshot.
+    2. Install `snapshot`, if any. Write `hard_state` and then `entries` in one batch, and sync. Consecutive Readys
+       may share a batch. If a sync fails, the process must exit.
+    3. Once this Ready and all earlier ones are durable, call `persisted(ready)` and send `messages_after_sync`.
+       If there is nothing to write and no write is pending, do this immediately.
+    4. Apply `committed` in order and call `applied(index)`, which also applies membership changes. This step only
+       has to wait for a snapshot to be restored, not for steps 2 and 3.
+    5. Never snapshot beyond the last persisted entry, or the log on disk could end before its snapshot.
 
-    The next Ready may be taken before the last one is persisted or applied. Messages may be lost, doubled, delayed
-    and reordered; who sent them must be true. A `SNAPSHOT` message comes out for a follower that needs one: the
-    driver sends the newest snapshot it has, then calls `report_snapshot`; at the receiver it is stepped once it has
-    arrived whole and lies aside.
+    The driver may take the next Ready before the previous one is persisted or applied. Messages may be lost,
+    duplicated, delayed or reordered, but their sender must be authenticated. For an outgoing `SNAPSHOT` message, the
+    driver sends its latest snapshot and calls `report_snapshot`. The receiver steps the message once the complete
+    snapshot is staged on disk.
 
-    All methods return at once and may be called in any state. None raises for what other members send.
+    No method blocks, and all may be called in any state.
     """
 
     def __init__(
         self, config: CoreConfig, recovered: Recovered, rng: random.Random, log_view: LogView | None = None
     ) -> None:
-        """Take up a member's state; it starts as a follower.
+        """Creates a follower from recovered state.
 
         Args:
-            config: bounds and timers.
-            recovered: what was on disk; the state machine stands at the snapshot.
-            rng: for the election timer, the only use of chance.
-            log_view: older entries; without it a follower that needs them gets a snapshot.
+            config: Limits and timers.
+            recovered: The state read from disk. The state machine must already be restored from its snapshot.
+            rng: Randomises the election timeout.
+            log_view: Provides older entries. Without it, a follower that needs them receives a snapshot.
 
         Raises:
-            ValueError: what was recovered contradicts itself.
+            ValueError: The recovered state is inconsistent.
         """
         self._state = MemberState(
             config=config,
@@ -64,8 +64,8 @@ class RaftNode:
         )
         state = self._state
         if state.log.last_term > state.term:
-            # The hard state stands before the entries in each batch, so this is no torn write.
-            raise ValueError(f"the log has entries of term {state.log.last_term}, after the last term {state.term}")
+            # A torn write cannot cause this, because the hard state precedes the entries in every batch.
+            raise ValueError(f"the log has entries of term {state.log.last_term}, but the stored term is {state.term}")
         if recovered.hard_state.term < state.term:
             state.vote = NOBODY
         reconfiguration.refresh(state)
@@ -73,10 +73,10 @@ class RaftNode:
         self._told_hard_state = recovered.hard_state
         self._told_standing = self._standing()
 
-    # ---- what happens ----------------------------------------------------------------------------
+    # ---- events ----------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """A period of time has passed."""
+        """Advances the logical clock by one tick."""
         state = self._state
         state.now += 1
         if state.leads:
@@ -86,11 +86,11 @@ class RaftNode:
             election.tick(state)
 
     def step(self, message: Message) -> None:
-        """A message has arrived, from the member it names as its sender."""
+        """Processes a message from an authenticated sender."""
         receive(self._state, message)
 
     def persisted(self, ready: Ready) -> None:
-        """This Ready, and all before it, are on stable storage. May be called for the last of several alone."""
+        """Records that this Ready and all earlier ones are durable. For a batch, pass only the last one."""
         state = self._state
         state.log.persisted_to(ready.last_index, ready.last_term)
         if state.leads:
@@ -99,77 +99,76 @@ class RaftNode:
             election.own_vote_persisted(state)
 
     def applied(self, index: int) -> None:
-        """Every committed entry up to `index` was applied to the state machine.
+        """Records that the state machine has applied all entries through `index`.
 
         Raises:
-            ApplyFailed: one of them changes the members in a way that a newer version knows.
+            ApplyFailed: An entry holds a membership change that only a newer version understands.
         """
         state = self._state
         reconfiguration.apply_up_to(state, index)
 
     def snapshot_persisted(self, meta: SnapshotMeta) -> None:
-        """The snapshot that a Ready told to install is durable, and the state machine was restored from it."""
+        """Records that the snapshot of a Ready is durable and has been loaded into the state machine."""
         state = self._state
         state.log.applied_to(meta.index)
         if meta.index == state.installing:
             state.installing = 0
 
     def snapshot_taken(self, meta: SnapshotMeta) -> None:
-        """This member's own snapshot is durable. Followers that need one are sent it from now on."""
+        """Records a durable local snapshot, which lagging followers receive from now on."""
         if meta.index > self._state.log.snapshot.index:
             self._state.log.snapshot = meta
 
     def compacted(self, first_index: int) -> None:
-        """The log on disk begins with this entry now; what came before it is covered by a durable snapshot."""
+        """Records that the log on disk now starts at `first_index`. A durable snapshot must cover the rest."""
         self._state.log.compacted(first_index)
 
     def report_unreachable(self, raft_id: int) -> None:
-        """Messages to a member were dropped."""
+        """Reports that messages to a member were dropped."""
         replication.report_unreachable(self._state, raft_id)
 
     def report_snapshot(self, raft_id: int, *, ok: bool) -> None:
-        """A snapshot was handed to a member whole, or could not be. To be called once for each SNAPSHOT message."""
+        """Reports whether a snapshot was delivered. Must be called once per SNAPSHOT message."""
         replication.report_snapshot(self._state, raft_id, ok=ok)
 
-    # ---- what is asked for -----------------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------------
 
     def propose(self, data: Sequence[bytes]) -> Proposed | Refused:
-        """Take commands into the log, all or none. Batch them: the cost is per call, hardly per command."""
+        """Appends all of the commands to the log, or none. Most of the cost is per call, so batch them."""
         return replication.propose(self._state, data)
 
     def propose_membership(self, change: MembershipChange) -> Proposed | Refused:
-        """Take a change of the members into the log; it is final once it is applied."""
+        """Appends a membership change to the log. The change is final once it is applied."""
         return reconfiguration.propose(self._state, change)
 
     def read_index(self, context: bytes) -> Refused | None:
-        """Ask for an index at which a read is linearizable, on the leader or, through it, on any other member.
+        """Requests an index at which a read is linearizable. Followers forward the request to the leader.
 
-        The answer comes as `Ready.reads` or `Ready.refused_reads`; on a member that does not lead it may be lost, so
-        ask again with the same context after a while. `context` must be new in every life of every member, or an old
-        answer could count.
+        The result appears in `Ready.reads` or `Ready.refused_reads`. A forwarded request can be lost, so retry with the
+        same context. `context` must be unique across members and restarts, or a stale response could match it.
         """
         return reads.ask(self._state, context)
 
     def transfer(self, raft_id: int) -> Refused | None:
-        """Hand leadership to a voter. Given up after `election_ticks`; proposals are refused until then."""
+        """Starts a leadership transfer. Proposals are refused until it completes or `election_ticks` have passed."""
         return transfer.begin(self._state, raft_id)
 
     def campaign(self) -> None:
-        """Stand for election now, as if the timer had run out; for tests."""
+        """Campaigns immediately, as if the election timer had expired."""
         if election.may_campaign(self._state):
             election.campaign(self._state)
 
     def announce_commit(self) -> None:
-        """Tell followers of the commit index now, those that do not know it.
+        """Sends the commit index to the followers that have not received it.
 
-        To be called some 2 ms after `commit_unannounced` turns true.
+        Call this about 2 ms after `commit_unannounced` becomes true.
         """
         replication.announce_commit(self._state)
 
-    # ---- what comes out --------------------------------------------------------------------------
+    # ---- output ----------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether a Ready would hold anything."""
+        """Returns whether `ready` has any work to return."""
         self._flush()
         state, outbox, log = self._state, self._state.outbox, self._state.log
         return bool(
@@ -185,7 +184,7 @@ class RaftNode:
         )
 
     def ready(self) -> Ready:
-        """The work since the last one."""
+        """Returns the work that has accumulated since the previous call."""
         self._flush()
         state, outbox, log = self._state, self._state.outbox, self._state.log
         told = self._told_hard_state
@@ -219,7 +218,7 @@ class RaftNode:
         return ready
 
     def _flush(self) -> None:
-        """Send what several steps may have made due, once."""
+        """Generates the leader's pending messages, coalesced over all steps since the last flush."""
         state = self._state
         if not state.leads:
             return
@@ -240,84 +239,84 @@ class RaftNode:
         state = self._state
         return (state.role, state.term, state.leader_id, state.removed)
 
-    # ---- what can be seen ------------------------------------------------------------------------
+    # ---- status ----------------------------------------------------------------------------------
 
     @property
     def raft_id(self) -> int:
-        """This member."""
+        """The ID of this member."""
         return self._state.raft_id
 
     @property
     def role(self) -> Role:
-        """What it is now."""
+        """The current role."""
         return self._state.role
 
     @property
     def term(self) -> int:
-        """Its term."""
+        """The current term."""
         return self._state.term
 
     @property
     def leader_id(self) -> int:
-        """Who leads in that term, 0 while unknown."""
+        """The ID of the current leader, or 0 if unknown."""
         return self._state.leader_id
 
     @property
     def commit_index(self) -> int:
-        """The last entry it knows to be committed."""
+        """The highest index known to be committed."""
         return self._state.log.commit
 
     @property
     def applied_index(self) -> int:
-        """The last entry that was applied."""
+        """The highest applied index."""
         return self._state.log.applied
 
     @property
     def persisted_index(self) -> int:
-        """The last entry known to be on this member's disk; it may lie before the applied one."""
+        """The highest index on the local disk. It may lag behind the applied index."""
         return self._state.log.persisted
 
     @property
     def last_index(self) -> int:
-        """The last entry of its log."""
+        """The index of the last log entry."""
         return self._state.log.last_index
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Data of the entries after the commit index; what a batching driver looks at."""
+        """The data size of the entries after the commit index."""
         return self._state.log.uncommitted_bytes
 
     @property
     def commit_unannounced(self) -> bool:
-        """Whether it leads and some follower has not been told of the commit index (`CoreConfig.lazy_commit`)."""
+        """Whether this leader still has to send the commit index to a follower (`CoreConfig.lazy_commit`)."""
         return self._state.leads and replication.commit_unannounced(self._state)
 
     @property
     def membership(self) -> Membership:
-        """The members as of `applied_index`, which is what a snapshot of the state there must hold."""
+        """The membership as of `applied_index`, as stored in a snapshot at that index."""
         return self._state.applied_membership
 
     @property
     def membership_in_force(self) -> Membership:
-        """The members that count now, by all changes in the log, of which the last may still be taken back."""
+        """The membership after all changes in the log. The last change may still be rolled back."""
         return self._state.membership
 
     @property
     def removed(self) -> bool:
-        """Whether this member was removed, for good."""
+        """Whether this member was permanently removed."""
         return self._state.removed
 
     @property
     def transfer_target(self) -> int:
-        """Who leadership is being handed to, 0 for nobody."""
+        """The target of the current leadership transfer, or 0 if there is none."""
         return self._state.transfer_target
 
     def is_caught_up(self, raft_id: int) -> bool:
-        """Whether a member follows closely enough to be made a voter. False on a member that does not lead."""
+        """Returns whether a member has caught up enough to be promoted. Always false on a follower."""
         return reconfiguration.is_caught_up(self._state, raft_id)
 
     def peers(self) -> Sequence[PeerStatus]:
-        """How the leader sees each other member; empty on a member that does not lead."""
+        """Returns the replication status of the other members. Empty on a follower."""
         state = self._state
         return [
             PeerStatus(

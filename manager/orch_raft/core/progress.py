@@ -1,22 +1,22 @@
-"""What a leader knows about one follower (etcd's name for it is progress), and how much it may send it."""
+"""The leader's record of each follower's progress, used for flow control."""
 
 from collections import deque
 from enum import Enum
 
 
 class Pace(Enum):
-    """How a leader sends to a follower."""
+    """How the leader replicates to a follower."""
 
-    #: One APPEND at a time, until it is known where the logs agree.
+    #: Send one APPEND at a time until the match index is found.
     PROBE = "probe"
-    #: One APPEND after the other without waiting for answers.
+    #: Pipeline APPENDs without waiting for responses.
     REPLICATE = "replicate"
-    #: None, as a snapshot is on its way.
+    #: Send no APPENDs while a snapshot is in flight.
     SNAPSHOT = "snapshot"
 
 
 class Progress:
-    """One follower, learner or the leader itself."""
+    """The replication progress of a follower, a learner or the leader itself."""
 
     __slots__ = (
         "commit_sent",
@@ -33,23 +33,22 @@ class Progress:
 
     def __init__(self, raft_id: int, next_index: int, contact_tick: int) -> None:
         self.raft_id = raft_id
-        #: Last index known to be on its disk and the same as the leader's.
+        #: Highest index known to be persisted on the member and to match the leader's log.
         self.match = 0
-        #: First index to send.
+        #: Index of the next entry to send.
         self.next_index = next_index
-        #: How it is sent to.
         self.pace = Pace.PROBE
-        #: Index of the snapshot on its way.
+        #: Index of the snapshot in flight.
         self.pending_snapshot = 0
-        #: An APPEND went out in PROBE and was not answered.
+        #: Whether a probe is awaiting its response.
         self.probe_sent = False
-        #: Last index of each unanswered APPEND, in REPLICATE.
+        #: Last index of each unacknowledged APPEND in the REPLICATE state.
         self.inflight: deque[int] = deque()
-        #: When it was last heard of.
+        #: Tick of the member's last response.
         self.contact_tick = contact_tick
-        #: The commit index that it was told of.
+        #: Highest commit index sent to the member.
         self.commit_sent = 0
-        #: The last round of reads that it confirmed.
+        #: Latest read round that the member confirmed.
         self.read_round = 0
 
     def _enter(self, pace: Pace) -> None:
@@ -59,22 +58,22 @@ class Progress:
         self.inflight.clear()
 
     def become_probe(self, next_index: int | None = None) -> None:
-        """Find out where the logs agree."""
+        """Starts probing for the match index."""
         self._enter(Pace.PROBE)
         self.next_index = max(self.match + 1, next_index or 0)
 
     def become_replicate(self) -> None:
-        """Send without waiting."""
+        """Starts pipelining after the match index."""
         self._enter(Pace.REPLICATE)
         self.next_index = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """Wait for a snapshot to arrive."""
+        """Pauses replication until the snapshot at `index` is delivered."""
         self._enter(Pace.SNAPSHOT)
         self.pending_snapshot = index
 
     def sent(self, last_index: int) -> None:
-        """An APPEND whose last entry has this index went out."""
+        """Records that entries through `last_index` were sent."""
         if self.pace is Pace.REPLICATE:
             if last_index >= self.next_index:
                 self.next_index = last_index + 1
@@ -83,7 +82,7 @@ class Progress:
             self.probe_sent = True
 
     def accepted(self, index: int) -> bool:
-        """An APPEND up to this index is on its disk; whether that is news. A late answer is none."""
+        """Handles an acknowledgement of `index` and returns whether the match index advanced."""
         inflight = self.inflight
         while inflight and inflight[0] <= index:
             inflight.popleft()
@@ -94,9 +93,10 @@ class Progress:
         return True
 
     def refused(self, index: int, hint_index: int) -> bool:
-        """An APPEND after `index` did not match; whether that is news. Sending goes on after the hint.
+        """Handles the rejection of the APPEND after `index` by lowering `next_index`.
 
-        A refusal of anything but the last probe, or of what has matched since, is a late one.
+        Returns:
+            False if the rejection is stale: it is not for the latest probe, or the entry has since matched.
         """
         if self.pace is Pace.REPLICATE:
             if index <= self.match:

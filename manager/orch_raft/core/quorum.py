@@ -4,11 +4,11 @@ from collections.abc import Iterable
 
 
 def quorum(voters: int) -> int:
-    """How many of so many voters are a majority: more than half of them."""
+    """Returns the size of a majority of `voters`."""
     return voters // 2 + 1
 
 
 def reached_by_quorum(values: Iterable[int]) -> int:
-    """The largest value that a majority has reached, given each voter's; 0 without voters."""
+    """Returns the highest value that a majority of voters has reached, or 0 if there are no voters."""
     ranked = sorted(values, reverse=True)
     return ranked[quorum(len(ranked)) - 1] if ranked else 0

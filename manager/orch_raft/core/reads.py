@@ -1,8 +1,8 @@
 """Linearizable reads without a log entry: ReadIndex (thesis, section 6.4).
 
-Reads join rounds. A round notes the commit index and rides on heartbeats; when a majority has answered, this member
-still led when the round began, so everything acknowledged before is at or before that index. While one round is under
-way the reads of the next gather.
+Reads are batched into rounds. A round records the commit index and is sent with a heartbeat. Responses from a majority
+prove that this member was still the leader when the round started, so the index covers every write acknowledged before
+then. Reads that arrive during a round wait for the next one.
 """
 
 from orch_raft.core.messages import NOBODY, Message, MessageKind
@@ -12,22 +12,22 @@ from orch_raft.core.state import MemberState, ReadRequest
 
 
 def has_room(state: MemberState) -> bool:
-    """Whether another read may wait."""
+    """Returns whether the queue can take another read."""
     return len(state.reads.waiting) + len(state.reads.confirming) < state.config.max_waiting_reads
 
 
 def enqueue(state: MemberState, context: bytes, reader_id: int) -> None:
-    """Let a read wait for the next round."""
+    """Queues a read for the next round."""
     state.reads.waiting.append(ReadRequest(context, reader_id))
 
 
 def may_begin_round(state: MemberState) -> bool:
-    """Whether a round can begin: a new leader knows what is committed only once an entry of its own term is."""
+    """Returns whether a round can start. A new leader must first commit an entry of its own term."""
     return state.leads and bool(state.reads.waiting) and not state.reads.confirming and state.has_committed_in_term
 
 
 def begin_round(state: MemberState) -> None:
-    """Begin a round with all that wait; it rides on the next heartbeats, which the caller sends."""
+    """Starts a round for all queued reads. The caller must then send heartbeats."""
     queue = state.reads
     queue.confirming, queue.waiting = queue.waiting, []
     queue.round += 1
@@ -36,12 +36,12 @@ def begin_round(state: MemberState) -> None:
 
 
 def round_context(state: MemberState) -> bytes:
-    """What heartbeats carry for the round under way, empty when there is none."""
+    """Returns the heartbeat context of the current round, or empty bytes if there is none."""
     return state.reads.round.to_bytes(8, "big") if state.reads.confirming else b""
 
 
 def confirm(state: MemberState) -> None:
-    """Answer the round's reads if a majority of voters has confirmed it."""
+    """Completes the current round if a majority of voters has confirmed it."""
     queue = state.reads
     if not queue.confirming:
         return
@@ -65,7 +65,7 @@ def confirm(state: MemberState) -> None:
 
 
 def ask(state: MemberState, context: bytes) -> Refused | None:
-    """Ask for an index on behalf of this member."""
+    """Requests a read index for a local read."""
     if state.leads:
         if not has_room(state):
             return Refused(RefusalReason.TOO_MANY_READS)
@@ -78,7 +78,7 @@ def ask(state: MemberState, context: bytes) -> Refused | None:
 
 
 def handle_request(state: MemberState, message: Message) -> None:
-    """Another member asks for a read."""
+    """Handles a ReadIndex request from another member."""
     if state.leads and has_room(state):
         enqueue(state, message.context, message.sender)
     else:
@@ -86,7 +86,7 @@ def handle_request(state: MemberState, message: Message) -> None:
 
 
 def handle_answer(state: MemberState, message: Message) -> None:
-    """The leader answers a read of this member."""
+    """Handles the leader's response to a ReadIndex request."""
     if message.reject:
         state.outbox.refused_reads.append(message.context)
     else:

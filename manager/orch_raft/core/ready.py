@@ -1,4 +1,4 @@
-"""What goes in at the start and comes out at each turn."""
+"""The values that the core exchanges with its driver."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,23 +13,23 @@ from orch_raft.membership import Membership, SnapshotMeta
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What a member had on disk."""
+    """The state that a member read from disk."""
 
-    #: The latest one; `HardState()` for a member that joins.
+    #: The latest hard state, or `HardState()` for a joining member.
     hard_state: HardState
-    #: The newest one, from which the state machine was restored. A joiner has none: `NO_SNAPSHOT`.
+    #: The snapshot that the state machine was restored from, or `NO_SNAPSHOT` for a joining member.
     snapshot: SnapshotMeta
-    #: Those of the log in order, without gaps. They may begin at or before the snapshot's index, or be none.
+    #: Consecutive log entries. They may overlap the snapshot.
     entries: Sequence[Entry] = ()
 
 
-#: Stands for the snapshot of a member that has none yet: it belongs to no cluster and never campaigns.
+#: Placeholder for a member without a snapshot. Such a member has no membership and never campaigns.
 NO_SNAPSHOT = SnapshotMeta(0, 0, Membership(()))
 
 
 @dataclass(frozen=True, slots=True)
 class ConfirmedRead:
-    """A read that may be served once everything up to `index` is applied here."""
+    """A read that may be served once `index` has been applied locally."""
 
     context: bytes
     index: int
@@ -37,9 +37,9 @@ class ConfirmedRead:
 
 @dataclass(frozen=True, slots=True)
 class Proposed:
-    """Entries that a leader took into its log.
+    """The position at which the leader appended a proposal.
 
-    They may still be lost: only a committed entry of this term and index counts.
+    The proposal only succeeds if entries with this term and these indexes are committed.
     """
 
     term: int
@@ -48,29 +48,28 @@ class Proposed:
 
 
 class RefusalReason(Enum):
-    """Why nothing was done."""
+    """The reason why a request was refused."""
 
-    NOT_LEADER = "this member does not lead"
-    TRANSFERRING = "leadership is being handed to another member"
-    TOO_MUCH_UNCOMMITTED = "too much is uncommitted already"
-    TOO_MANY_READS = "too many reads wait already"
+    NOT_LEADER = "this member is not the leader"
+    TRANSFERRING = "a leadership transfer is in progress"
+    TOO_MUCH_UNCOMMITTED = "too much data is uncommitted"
+    TOO_MANY_READS = "too many reads are pending"
     NO_LEADER = "no leader is known"
-    #: A new leader first commits an entry of its own term.
-    TERM_NOT_COMMITTED = "the leader is new and has committed nothing yet"
-    CHANGE_IN_FLIGHT = "another change of the members is under way"
-    CHANGE_INVALID = "the change does not fit the members"
+    #: A new leader must first commit an entry of its own term.
+    TERM_NOT_COMMITTED = "the new leader has not committed an entry yet"
+    CHANGE_IN_FLIGHT = "another membership change is in progress"
+    CHANGE_INVALID = "the membership change is invalid"
     LEARNER_BEHIND = "the learner has not caught up"
-    QUORUM_AT_RISK = "the voters that can be reached would be no quorum afterwards"
+    QUORUM_AT_RISK = "the reachable voters would no longer form a quorum"
     CANNOT_TAKE_OVER = "the member cannot take over"
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Nothing was done, and nothing of it will take effect."""
+    """A refused request. It has no effect."""
 
-    #: The class of reason.
     reason: RefusalReason
-    #: A clause for people, such as "it is no member".
+    #: A human-readable clause, such as "it is not a member".
     detail: str = ""
 
     def __str__(self) -> str:
@@ -79,53 +78,47 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """How the leader sees another member."""
+    """The leader's view of another member."""
 
-    #: Which one.
     raft_id: int
-    #: Last index known to be on its disk.
+    #: Highest index known to be persisted on the member.
     match: int
-    #: How it is sent to.
     pace: Pace
-    #: It was heard of within an election timeout.
+    #: Whether the member responded within the last election timeout.
     reachable: bool
-    #: Since it was heard of, or since the leader began to lead.
+    #: Ticks since its last response, or since this leader was elected.
     silent_ticks: int
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """One turn's work for the driver, in the order of the attributes. See `RaftNode` for the rules."""
+    """A batch of work for the driver. `RaftNode` describes how to process it."""
 
-    #: Changed term, vote or commit, to be written before `entries` in the same batch. None: unchanged.
+    #: The new term, vote and commit index, or None if unchanged. Write it before `entries`, in the same batch.
     hard_state: HardState | None
-    #: One that arrived and counts: make it the member's snapshot, reset the log to go on after it, restore the state
-    #: machine from it, then call `RaftNode.snapshot_persisted`.
+    #: A received snapshot. Install it, reset the log, restore the state machine and call `RaftNode.snapshot_persisted`.
     snapshot: SnapshotMeta | None
-    #: To append. One at or before an index written earlier replaces that one and all after it.
+    #: Entries to append. An entry at an existing index replaces the log from that index onwards.
     entries: Sequence[Entry]
-    #: Term, vote, entries or snapshot changed. When False a changed commit index may be written without a sync, or with
-    #: the next batch.
+    #: Whether the term, vote, entries or snapshot changed. A change to the commit index alone needs no sync.
     must_sync: bool
-    #: May leave at once.
+    #: Messages that may be sent immediately.
     messages: Sequence[Message]
-    #: May leave only when this and every earlier Ready are on stable storage.
+    #: Messages that must wait until this Ready and all earlier ones are durable.
     messages_after_sync: Sequence[Message]
-    #: Entries to apply, in order, each once.
+    #: Entries to apply exactly once, in order.
     committed: Sequence[Entry]
-    #: Confirmed reads of this member.
+    #: Local reads that were confirmed.
     reads: Sequence[ConfirmedRead]
-    #: Contexts of reads of this member that found no leader to confirm them; ask again.
+    #: Contexts of local reads that were refused and should be retried.
     refused_reads: Sequence[bytes]
-    #: What this member is now.
     role: Role
-    #: Its term.
     term: int
-    #: Who leads in that term, 0 while unknown.
+    #: ID of the current leader, or 0 if unknown.
     leader_id: int
-    #: This member was removed from the cluster, for good.
+    #: Whether this member was permanently removed from the cluster.
     removed: bool
-    #: Last entry of the log, with this Ready's entries.
+    #: Index of the last log entry, including `entries`.
     last_index: int
-    #: Its term.
+    #: Term of the last log entry.
     last_term: int

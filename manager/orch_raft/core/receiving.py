@@ -1,4 +1,4 @@
-"""Where a message goes, after its term was looked at (Raft paper, section 5.1)."""
+"""Checks the term of incoming messages and dispatches them (Raft paper, section 5.1)."""
 
 from collections.abc import Callable
 
@@ -32,10 +32,10 @@ _LEADER: dict[MessageKind, Callable[[MemberState, Message], None]] = {
 
 
 def receive(state: MemberState, message: Message) -> None:
-    """Act on a message.
+    """Processes a message.
 
     Raises:
-        SafetyBroken: members disagree about what is committed, or about who leads in a term.
+        SafetyBroken: The message conflicts with a committed entry or reveals two leaders in one term.
     """
     if message.to != state.raft_id or message.sender == state.raft_id:
         return
@@ -49,12 +49,12 @@ def receive(state: MemberState, message: Message) -> None:
 
 
 def _is_last_word(state: MemberState, message: Message) -> bool:
-    """Whether a leader that has just removed itself hands over."""
+    """Returns whether the message is a transfer from the leader, which is valid even after its removal."""
     return message.kind is MessageKind.TIMEOUT_NOW and message.sender == state.leader_id
 
 
 def _come_to_terms(state: MemberState, message: Message) -> bool:
-    """Follow a later term, tell those of an earlier one; whether the message still counts."""
+    """Handles a message from a different term and returns whether it should still be dispatched."""
     if message.term < state.term:
         _answer_earlier_term(state, message)
         return False
@@ -68,7 +68,7 @@ def _come_to_terms(state: MemberState, message: Message) -> bool:
 
 
 def _answer_earlier_term(state: MemberState, message: Message) -> None:
-    """Let a leader or a candidate of the past learn the present term; what else is of the past counts for nothing."""
+    """Sends the current term to a stale leader or pre-candidate. Other stale messages are ignored."""
     if message.kind in _FROM_LEADER:
         state.send(Message(MessageKind.HEARTBEAT_ANSWER, state.raft_id, message.sender, state.term))
     elif message.kind is MessageKind.PRE_VOTE:
@@ -91,9 +91,9 @@ def _dispatch(state: MemberState, message: Message) -> None:
 
 
 def _heed_leader(state: MemberState, leader_id: int) -> None:
-    """Follow the leader of the present term. There is one at most (Raft paper, figure 3, election safety)."""
+    """Follows the leader of the current term, which must be unique (Raft paper, figure 3, Election Safety)."""
     if state.leads or (state.leader_id not in {NOBODY, leader_id}):
-        raise SafetyBroken(f"{state.leader_id:x} and {leader_id:x} both lead in term {state.term}")
+        raise SafetyBroken(f"{state.leader_id:x} and {leader_id:x} are both leaders in term {state.term}")
     if state.role is not Role.FOLLOWER or state.leader_id == NOBODY:
         become_follower(state, state.term, leader_id)
     state.election_elapsed = 0

@@ -1,8 +1,8 @@
-"""Changes of the members, one at a time (thesis, sections 4.1 and 4.2).
+"""Single-server membership changes (thesis, sections 4.1 and 4.2).
 
-A change counts from the moment it is in a member's log, committed or not, and no longer when it is replaced there. Two
-successive sets of members differ by one voter, so their majorities overlap. That holds as long as a leader begins no
-change before it has committed an entry of its own term, and the last change was committed.
+A change takes effect as soon as it is in a member's log, and is rolled back if the entry is replaced. Successive
+configurations differ by at most one voter, so their majorities overlap. For this to hold, a leader only starts a change
+after committing both the previous change and an entry of its own term.
 """
 
 from orch_raft.core import reads, replication, transfer
@@ -19,7 +19,7 @@ from orch_raft.membership import Membership, decode_change, encode_change
 
 
 def propose(state: MemberState, change: MembershipChange) -> Proposed | Refused:
-    """Take a change into the log, or say why not."""
+    """Appends a membership change to the log, or returns why it was refused."""
     if (refused := _refusal(state, change)) is not None:
         return refused
     index = state.log.last_index + 1
@@ -50,7 +50,7 @@ def _misfit(state: MemberState, change: MembershipChange) -> Refused | None:
 
 
 def is_caught_up(state: MemberState, raft_id: int) -> bool:
-    """Whether a member follows closely enough to vote without making the cluster wait (thesis, section 4.2.1)."""
+    """Returns whether a member can be promoted without stalling commits (thesis, section 4.2.1)."""
     peer = state.peers.get(raft_id)
     return (
         peer is not None
@@ -61,7 +61,7 @@ def is_caught_up(state: MemberState, raft_id: int) -> bool:
 
 
 def _quorum_refusal(state: MemberState, membership: Membership) -> Refused | None:
-    """Refuse to leave voters behind of which no majority can be reached now."""
+    """Returns a refusal if a majority of the new voters is not currently reachable."""
     voters = [member.raft_id for member in membership.voters]
     if {*voters} == state.voter_ids:
         return None
@@ -70,15 +70,15 @@ def _quorum_refusal(state: MemberState, membership: Membership) -> Refused | Non
         return None
     return Refused(
         RefusalReason.QUORUM_AT_RISK,
-        f"{reachable} of {len(voters)} would be reachable, {quorum(len(voters))} are needed",
+        f"{reachable} of {len(voters)} would be reachable, but {quorum(len(voters))} are needed",
     )
 
 
 def refresh(state: MemberState) -> None:
-    """Find out which members count: those as of the applied index, and the changes in the log after it.
+    """Recomputes the effective membership from the applied membership and the later changes in the log.
 
     Raises:
-        ApplyFailed: a change is of a newer version, so this member cannot know who belongs to the cluster.
+        ApplyFailed: A change was written by a newer version and cannot be decoded.
     """
     membership = state.applied_membership
     for index in state.log.membership_indexes:
@@ -101,7 +101,7 @@ def _change_at(state: MemberState, index: int) -> MembershipChange:
 
 
 def apply_up_to(state: MemberState, index: int) -> None:
-    """The entries up to an index are applied: what they change is final."""
+    """Marks entries through `index` as applied, which makes their membership changes final."""
     membership = state.applied_membership
     for place in [each for each in state.log.membership_indexes if each <= index]:
         membership = membership.after(_change_at(state, place))
@@ -113,7 +113,7 @@ def apply_up_to(state: MemberState, index: int) -> None:
 
 
 def restore(state: MemberState, membership: Membership) -> None:
-    """Take over the members of a snapshot."""
+    """Adopts the membership of a snapshot."""
     state.applied_membership = membership
     refresh(state)
 
@@ -132,16 +132,16 @@ def _lead_changed_members(state: MemberState) -> None:
         return
     if state.transfer_target not in state.voter_ids:
         state.transfer_target = NOBODY
-    # The majority may be smaller now.
+    # The quorum may have shrunk.
     replication.advance_commit(state)
     reads.confirm(state)
     state.replication_due = True
 
 
 def _leave_leadership(state: MemberState) -> None:
-    """Step down after the own removal or demotion was committed, and let the most complete voter follow at once.
+    """Steps down in favour of the most up-to-date voter once the leader's removal or demotion is committed.
 
-    Until then it leads without counting itself in a majority (thesis, section 4.2.2).
+    Until then it remains the leader but does not count towards the quorum (thesis, section 4.2.2).
     """
     voters = [state.peers[voter_id] for voter_id in state.voter_ids]
     best = max(voters, key=lambda peer: (peer.match, peer.raft_id))
@@ -151,12 +151,12 @@ def _leave_leadership(state: MemberState) -> None:
 
 
 def tell_removed(state: MemberState, raft_id: int) -> None:
-    """Let a removed member know, so that it can end itself."""
+    """Notifies a removed member so that it can shut down."""
     state.send(Message(MessageKind.REMOVED, state.raft_id, raft_id, state.term))
 
 
 def handle_removed(state: MemberState) -> None:
-    """This member was removed. Ids are never used again, so this stays true."""
+    """Marks this member as removed. This is permanent because IDs are never reused."""
     state.removed = True
     if state.role is not Role.FOLLOWER:
         become_follower(state, state.term, NOBODY)

@@ -13,7 +13,7 @@ from orch_raft.log.records import Entry, EntryKind
 
 
 def tick(state: MemberState) -> None:
-    """Send heartbeats when due, and step down without a quorum."""
+    """Sends heartbeats when they are due, and steps down if the quorum is lost."""
     if not hears_quorum(state):
         become_follower(state, state.term, NOBODY)
         return
@@ -24,13 +24,13 @@ def tick(state: MemberState) -> None:
 
 
 def hears_quorum(state: MemberState) -> bool:
-    """Whether a majority of voters was heard of within an election timeout (thesis, section 6.2)."""
+    """Returns whether a majority of voters responded within the last election timeout (thesis, section 6.2)."""
     reachable = sum(1 for voter_id in state.voter_ids if state.is_reachable(state.peers[voter_id]))
     return reachable >= state.quorum
 
 
 def propose(state: MemberState, data: Sequence[bytes]) -> Proposed | Refused:
-    """Take commands into the log, all or none."""
+    """Appends all of the commands to the log, or none."""
     if not state.leads:
         return Refused(RefusalReason.NOT_LEADER)
     if state.transfer_target != NOBODY:
@@ -50,7 +50,7 @@ def propose(state: MemberState, data: Sequence[bytes]) -> Proposed | Refused:
 
 
 def send_heartbeats(state: MemberState) -> None:
-    """Say to everyone that it leads, with the commit index and the round of reads under way."""
+    """Sends every peer a heartbeat with the commit index and the current read round."""
     context = reads.round_context(state)
     for peer in state.peers.values():
         if peer.raft_id != state.raft_id:
@@ -58,14 +58,14 @@ def send_heartbeats(state: MemberState) -> None:
 
 
 def announce_commit(state: MemberState) -> None:
-    """Tell those followers of the commit index that do not know it and have its entry."""
+    """Sends the commit index to the followers that have the entries but have not received the index."""
     for peer in state.peers.values():
         if peer.raft_id != state.raft_id and peer.commit_sent < min(peer.match, state.log.commit):
             _send_heartbeat(state, peer, b"")
 
 
 def commit_unannounced(state: MemberState) -> bool:
-    """Whether `announce_commit` would send anything."""
+    """Returns whether `announce_commit` would send anything."""
     commit = state.log.commit
     return any(
         peer.commit_sent < commit and peer.commit_sent < peer.match and peer.raft_id != state.raft_id
@@ -74,14 +74,14 @@ def commit_unannounced(state: MemberState) -> bool:
 
 
 def _send_heartbeat(state: MemberState, peer: Progress, context: bytes) -> None:
-    # What lies behind the match may be another leader's; it must not be committed by this message.
+    # Entries after the match index may come from another leader and must not be committed.
     commit = min(peer.match, state.log.commit)
     peer.commit_sent = max(peer.commit_sent, commit)
     state.send(Message(MessageKind.HEARTBEAT, state.raft_id, peer.raft_id, state.term, commit=commit, context=context))
 
 
 def replicate(state: MemberState) -> None:
-    """Send each member what it lacks and may be sent."""
+    """Sends each peer its missing entries, as far as flow control allows."""
     state.replication_due = False
     for peer in state.peers.values():
         if peer.raft_id != state.raft_id:
@@ -103,7 +103,7 @@ def _window_full(state: MemberState, peer: Progress) -> bool:
 
 
 def _send_entries(state: MemberState, peer: Progress) -> bool:
-    """Send one APPEND, or a snapshot where entries are held no longer; whether anything went out."""
+    """Sends one APPEND, or a snapshot if the entries were compacted. Returns whether any data was sent."""
     log = state.log
     if peer.next_index > log.last_index and peer.pace is not Pace.PROBE:
         return False
@@ -148,11 +148,11 @@ def _send_snapshot(state: MemberState, peer: Progress) -> bool:
     return True
 
 
-# ---- answers -------------------------------------------------------------------------------------
+# ---- responses -----------------------------------------------------------------------------------
 
 
 def handle_append_answer(state: MemberState, message: Message) -> None:
-    """Learn how far a follower's log matches."""
+    """Updates a follower's progress from its response to an APPEND."""
     peer = state.peers.get(message.sender)
     if peer is None:
         return
@@ -184,7 +184,7 @@ def _handle_acceptance(state: MemberState, peer: Progress, index: int) -> None:
 
 
 def handle_heartbeat_answer(state: MemberState, message: Message) -> None:
-    """A follower lives. What it lacks though all of it was sent has been lost on the way."""
+    """Marks a follower as active, counts it towards the read round and checks for lost APPENDs."""
     peer = state.peers.get(message.sender)
     if peer is None:
         return
@@ -199,7 +199,7 @@ def handle_heartbeat_answer(state: MemberState, message: Message) -> None:
 
 
 def _probe_for_loss(state: MemberState, peer: Progress) -> None:
-    """Send an APPEND without entries after the last one sent: it is refused if one before it was lost."""
+    """Sends an empty APPEND, which the follower rejects if an earlier one was lost."""
     previous_term = state.log.term(peer.next_index - 1)
     if previous_term is None:
         peer.become_probe()
@@ -218,7 +218,7 @@ def _probe_for_loss(state: MemberState, peer: Progress) -> None:
 
 
 def own_entries_persisted(state: MemberState) -> None:
-    """The leader's own disk counts like any other's, and not before."""
+    """Advances the leader's own match index after its entries have been persisted."""
     peer = state.peers.get(state.raft_id)
     if peer is not None and state.log.persisted > peer.match:
         peer.match = state.log.persisted
@@ -226,7 +226,7 @@ def own_entries_persisted(state: MemberState) -> None:
 
 
 def advance_commit(state: MemberState) -> None:
-    """Commit what a majority has on disk, if it is of the present term (Raft paper, section 5.4.2, figure 8)."""
+    """Commits the highest index persisted on a majority if it is from this term (Raft paper, 5.4.2, figure 8)."""
     index = reached_by_quorum(state.peers[voter_id].match for voter_id in state.voter_ids)
     if index > state.log.commit and state.log.term(index) == state.term:
         state.log.commit_to(index)
@@ -234,14 +234,14 @@ def advance_commit(state: MemberState) -> None:
 
 
 def report_unreachable(state: MemberState, raft_id: int) -> None:
-    """What was sent without waiting may be lost."""
+    """Falls back to probing, because pipelined entries may have been lost."""
     peer = state.peers.get(raft_id)
     if peer is not None and peer.pace is Pace.REPLICATE:
         peer.become_probe()
 
 
 def report_snapshot(state: MemberState, raft_id: int, *, ok: bool) -> None:
-    """Go on after a snapshot, or try again. Either waits for word from the follower, so as not to flood it."""
+    """Returns to probing after a snapshot transfer. To avoid flooding the follower, it waits for a response first."""
     peer = state.peers.get(raft_id)
     if peer is not None and peer.pace is Pace.SNAPSHOT:
         peer.become_probe(peer.pending_snapshot + 1 if ok else None)

@@ -1,4 +1,4 @@
-"""What changes when a member takes a role (Raft paper, figure 4)."""
+"""Role transitions (Raft paper, figure 4)."""
 
 from orch_raft.core.messages import NOBODY
 from orch_raft.core.progress import Progress
@@ -8,7 +8,7 @@ from orch_raft.log.records import Entry, EntryKind
 
 
 def become_follower(state: MemberState, term: int, leader_id: int) -> None:
-    """Follow in a term. The vote is forgotten only with the term it was given in."""
+    """Becomes a follower. The vote is only cleared if the term changes."""
     if term != state.term:
         state.term = term
         state.vote = NOBODY
@@ -18,14 +18,14 @@ def become_follower(state: MemberState, term: int, leader_id: int) -> None:
 
 
 def become_pre_candidate(state: MemberState) -> None:
-    """Ask who would vote for it. Neither the term nor the vote changes (thesis, section 9.6)."""
+    """Becomes a pre-candidate without changing the term or the vote (thesis, section 9.6)."""
     _leave_role(state)
     state.role = Role.PRE_CANDIDATE
     state.leader_id = NOBODY
 
 
 def become_candidate(state: MemberState, *, transferred: bool) -> None:
-    """Stand for election in the next term. Its own vote counts once it is on disk (`election.own_vote_persisted`)."""
+    """Becomes a candidate in the next term. Its own vote counts once persisted (`election.own_vote_persisted`)."""
     _leave_role(state)
     state.role = Role.CANDIDATE
     state.term += 1
@@ -35,7 +35,7 @@ def become_candidate(state: MemberState, *, transferred: bool) -> None:
 
 
 def become_leader(state: MemberState) -> None:
-    """Lead in the present term, and begin it with an entry, by which all before it gets committed (section 5.4.2)."""
+    """Becomes the leader and appends a no-op entry to commit earlier terms (Raft paper, section 5.4.2)."""
     _leave_role(state)
     state.role = Role.LEADER
     state.leader_id = state.raft_id
@@ -48,7 +48,7 @@ def become_leader(state: MemberState) -> None:
 
 
 def _leave_role(state: MemberState) -> None:
-    """Drop what belonged to the role until now."""
+    """Resets all role-specific state."""
     for request in (*state.reads.confirming, *state.reads.waiting):
         state.refuse_read(request)
     state.reads = ReadQueue()

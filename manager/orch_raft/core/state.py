@@ -1,4 +1,4 @@
-"""What a member holds in memory, shared by the files that each carry out one idea of Raft on it."""
+"""The in-memory state of a member, which the other modules of the core operate on."""
 
 import random
 from dataclasses import dataclass, field
@@ -15,21 +15,21 @@ from orch_raft.membership import Membership, SnapshotMeta
 
 @dataclass(slots=True)
 class Outbox:
-    """What the next Ready will hold, beside what the log says."""
+    """The contents of the next Ready, apart from log entries."""
 
-    #: May leave at once.
+    #: Messages that may be sent immediately.
     messages: list[Message] = field(default_factory=list)
-    #: May leave once what they depend on is on disk.
+    #: Messages that must wait for pending writes.
     after_sync: list[Message] = field(default_factory=list)
-    #: Confirmed reads of this member.
+    #: Local reads that were confirmed.
     reads: list[ConfirmedRead] = field(default_factory=list)
-    #: Reads of this member that found no leader.
+    #: Contexts of local reads that were refused.
     refused_reads: list[bytes] = field(default_factory=list)
-    #: One to install.
+    #: A snapshot to install.
     snapshot: SnapshotMeta | None = None
 
     def clear(self) -> None:
-        """Begin the next turn."""
+        """Empties the outbox without modifying the lists that a Ready now owns."""
         self.messages = []
         self.after_sync = []
         self.reads = []
@@ -39,51 +39,31 @@ class Outbox:
 
 @dataclass(slots=True)
 class ReadRequest:
-    """A read that waits on the leader."""
+    """A read pending on the leader."""
 
-    #: The reader's name for it.
+    #: The identifier chosen by the reader.
     context: bytes
-    #: The member that asked.
+    #: ID of the requesting member.
     reader_id: int
 
 
 @dataclass(slots=True)
 class ReadQueue:
-    """Reads on the leader (`reads`)."""
+    """The leader's pending ReadIndex requests."""
 
-    #: Those that joined no round yet.
+    #: Requests waiting for the next round.
     waiting: list[ReadRequest] = field(default_factory=list)
-    #: Those of the round under way.
+    #: Requests in the current round.
     confirming: list[ReadRequest] = field(default_factory=list)
-    #: Number of the latest round of this leadership.
+    #: Number of the latest round in this term.
     round: int = 0
-    #: The commit index when it began.
+    #: The commit index at the start of that round.
     index: int = 0
 
 
 @dataclass(slots=True, eq=False)
 class MemberState:
-    """One member's state.
-
-    Attributes:
-        membership: the members that count, by all changes in the log.
-        applied_membership: those as of the applied index, which are final.
-        voter_ids: the voters of `membership`.
-        known_changes: where the changes stand in the log that `membership` has and `applied_membership` has not.
-        term, vote: as in the Raft paper, figure 2; on disk before anything that follows from them leaves.
-        now: ticks since the start.
-        election_elapsed: ticks since the timer of elections was reset; by word from a leader, a vote, a campaign.
-        election_timeout: where it runs out; drawn anew each time.
-        heartbeat_elapsed: ticks since the leader's last heartbeat.
-        votes: answers in the present campaign.
-        transferred: this campaign was asked for by the present leader.
-        peers: the leader's view of each member, itself included.
-        transfer_target: who is to take over.
-        transfer_elapsed: ticks since that was asked for.
-        installing: index of a snapshot that was handed out and is not installed yet.
-        removed: this member was removed, for good.
-        replication_due: the leader has something new to send.
-    """
+    """The Raft state of one member."""
 
     config: CoreConfig
     log: RaftLog
@@ -113,54 +93,54 @@ class MemberState:
 
     @property
     def raft_id(self) -> int:
-        """This member."""
+        """The ID of this member."""
         return self.config.raft_id
 
     @property
     def leads(self) -> bool:
-        """Whether it leads in its term."""
+        """Whether this member is the leader."""
         return self.role is Role.LEADER
 
     @property
     def quorum(self) -> int:
-        """How many voters are a majority."""
+        """The number of voters that form a majority."""
         return quorum(len(self.voter_ids))
 
     @property
     def may_be_needed(self) -> bool:
-        """Whether it votes, or will until its removal or demotion is committed.
+        """Whether this member is a voter in either the effective or the applied membership.
 
-        Until then nobody else may have the entry that says so, and then nobody else can be elected (thesis,
-        section 4.2.2).
+        Until its removal or demotion is committed, it may hold the only copy of that entry and be the only member that
+        can win an election (thesis, section 4.2.2).
         """
         return self.raft_id in self.voter_ids or any(
             member.raft_id == self.raft_id for member in self.applied_membership.voters
         )
 
     def is_reachable(self, peer: Progress) -> bool:
-        """Whether the leader has heard of a member within an election timeout."""
+        """Returns whether a peer responded within the last election timeout."""
         return peer.raft_id == self.raft_id or self.now - peer.contact_tick <= self.config.election_ticks
 
     @property
     def has_committed_in_term(self) -> bool:
-        """Whether the newest committed entry is of this term, so that nothing committed is unknown here."""
+        """Whether an entry of the current term is committed, which proves that the commit index is up to date."""
         return self.log.term(self.log.commit) == self.term
 
     def send(self, message: Message) -> None:
-        """Send at once."""
+        """Queues a message for immediate sending."""
         self.outbox.messages.append(message)
 
     def send_after_sync(self, message: Message) -> None:
-        """Send once all that was handed to the disk until then is there."""
+        """Queues a message to be sent once all pending writes are durable."""
         self.outbox.after_sync.append(message)
 
     def reset_election_timer(self) -> None:
-        """Wait for a whole timeout again, of another length, so that members seldom campaign at once (section 5.2)."""
+        """Restarts the election timer with a random timeout to avoid split votes (Raft paper, section 5.2)."""
         self.election_elapsed = 0
         self.election_timeout = self.rng.randrange(self.config.election_ticks, 2 * self.config.election_ticks)
 
     def refuse_read(self, request: ReadRequest) -> None:
-        """Tell a reader to ask again."""
+        """Refuses a read so that the reader retries."""
         if request.reader_id == self.raft_id:
             self.outbox.refused_reads.append(request.context)
         else:

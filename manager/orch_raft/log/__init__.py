@@ -1,1 +1,1 @@
-"""The log on disk: encrypted, checksummed segments and snapshots that survive the loss of power."""
+"""The on-disk log: encrypted, checksummed segments and snapshots that survive power loss."""

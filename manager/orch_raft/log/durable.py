@@ -1,10 +1,11 @@
-"""The durable log: an ordered set of segments.
+"""The write-ahead log, stored as a sequence of segments.
 
-`recover` reads it, `append` makes entries durable, `release` removes what a snapshot has made needless.
-An entry at an index that was written before replaces that one and all after it: this is how a follower drops a
-suffix that conflicts with its leader's log (Raft paper, figure 2, AppendEntries 3). A received snapshot voids
-everything before its mark. Recovery replays both, so that it gives the exact state.
-Not safe for use by two threads at once; the engine calls it from one worker thread.
+`recover` reads the log, `append` persists entries, and `release` removes segments that a snapshot covers.
+
+An entry at an existing index replaces the log from that index onwards. This is how a follower drops a conflicting
+suffix (Raft paper, figure 2, AppendEntries 3). A `ReceivedMark` discards all earlier entries. Recovery replays both.
+
+The log is not thread-safe. The engine serialises access through a `LogWorker`.
 """
 
 import time
@@ -33,19 +34,19 @@ from orch_raft.log.snapshots import FOUNDING_INDEX
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLog:
-    """What the disk held."""
+    """The log as recovered from disk."""
 
-    #: The latest one.
+    #: The latest hard state.
     hard_state: HardState
-    #: In order, without gaps; the first may stand at or before the snapshot's index.
+    #: Consecutive entries. They may overlap the snapshot.
     entries: tuple[Entry, ...]
-    #: The latest snapshot that the log began anew after.
+    #: The latest received snapshot that reset the log.
     received: ReceivedMark | None = None
 
 
 @dataclass(slots=True)
 class _Kept:
-    """A segment that is on disk."""
+    """Metadata of a segment on disk."""
 
     path: Path
     number: int
@@ -55,17 +56,17 @@ class _Kept:
 
 @dataclass(frozen=True, slots=True)
 class LogContents:
-    """What the segments were found to hold, before anything is repaired."""
+    """The contents of the segments before any repair."""
 
-    #: Every file in the folder.
+    #: Names of all files in the directory.
     names: tuple[str, ...]
     segments: tuple[SegmentContents, ...]
-    #: The latest snapshot that the log began anew after.
+    #: The latest received snapshot that reset the log.
     received: ReceivedMark | None
 
 
 class DurableLog:
-    """The log in one folder."""
+    """The write-ahead log in one directory."""
 
     def __init__(
         self, files: Files, folder: Path, keyring: Keyring, options: EngineOptions, observer: Observer | None = None
@@ -89,21 +90,21 @@ class DurableLog:
 
     @property
     def last_index(self) -> int:
-        """An upper bound of the index of every entry in the segments."""
+        """An upper bound on the entry indexes in the segments."""
         return max((kept.last_index for kept in self._kept), default=0)
 
     @property
     def key_ids(self) -> frozenset[bytes]:
-        """The data keys that the segments need."""
+        """The IDs of the data keys that the segments use."""
         return frozenset(kept.key_id for kept in self._kept)
 
     def read(self) -> LogContents:
-        """Read every segment and check that none is missing. Changes nothing.
+        """Reads all segments and checks that none is missing, without modifying them.
 
         Raises:
-            LogCorrupt: an acknowledged record cannot be read.
-            DataKeyError: a key is missing.
-            DurabilityLost: the disk refused to be read.
+            LogCorrupt: An acknowledged record cannot be read.
+            DataKeyError: A key is missing.
+            DurabilityLost: A disk operation failed.
         """
         try:
             names = self._files.list(self._folder)
@@ -118,18 +119,16 @@ class DurableLog:
         return LogContents(tuple(names), segments, marks[-1] if marks else None)
 
     def recover(self, snapshot_index: int, contents: LogContents | None = None) -> RecoveredLog:
-        """Give what the segments hold, and cut the torn tail of the last.
-
-        Nothing is changed before everything was checked.
+        """Validates and replays the segments, then truncates a torn tail.
 
         Args:
-            snapshot_index: index of the snapshot that the log goes on from; 0 for a joiner that has none yet.
-            contents: what `read` found, when it was called already.
+            snapshot_index: Index of the latest snapshot, or 0 if a joining member has none yet.
+            contents: The result of `read`, if it was already called.
 
         Raises:
-            LogCorrupt: an acknowledged record cannot be read, or entries are missing.
-            DataKeyError: a key is missing.
-            DurabilityLost: the disk refused to be read or repaired.
+            LogCorrupt: An acknowledged record cannot be read, or entries are missing.
+            DataKeyError: A key is missing.
+            DurabilityLost: A disk operation failed.
         """
         contents = contents or self.read()
         if not contents.segments and snapshot_index > FOUNDING_INDEX:
@@ -144,18 +143,17 @@ class DurableLog:
     def append(
         self, entries: Sequence[Entry], hard_state: HardState | None = None, received: ReceivedMark | None = None
     ) -> None:
-        """Make entries, and a changed hard state, durable: one write and one sync for each full batch.
+        """Persists entries and the hard state, with one write and one sync per batch.
 
-        An entry at or before an index that was written already replaces that one and everything after it. A cut
-        between two batches leaves a prefix.
+        An entry at an existing index replaces the log from there onwards. A crash between batches leaves a prefix.
 
         Args:
-            entries: in order, without gaps.
-            hard_state: when it has changed; it comes before the entries.
-            received: a snapshot that voids every entry so far; `entries` follow it.
+            entries: Consecutive entries.
+            hard_state: The hard state, if it changed. It is written before the entries.
+            received: Marks a snapshot that supersedes all earlier entries. `entries` follow it.
 
         Raises:
-            DurabilityLost: the disk refused; the log takes nothing any more.
+            DurabilityLost: A disk operation failed. The log accepts no further writes.
         """
         if self._failed is not None:
             raise self._failed
@@ -168,7 +166,7 @@ class DurableLog:
             self._write(WriteBatch(None, first))
 
     def _split(self, entries: Sequence[Entry]) -> tuple[tuple[Entry, ...], Sequence[Entry]]:
-        """The entries of one batch, and the others."""
+        """Splits entries into the first batch and the remainder."""
         if len(entries) == 1:
             return tuple(entries), ()
         size_bytes = 0
@@ -183,7 +181,7 @@ class DurableLog:
         try:
             if self._writer is None or not self._writer.has_room(encoded_bytes(batch)):
                 self._roll()
-                # A segment must be understood without those before it, which may be removed.
+                # Repeat the hard state, because earlier segments may be removed.
                 batch = WriteBatch(self._hard_state, batch.entries, batch.received)
             assert self._writer is not None
             size_bytes = self._writer.append(batch)
@@ -199,10 +197,10 @@ class DurableLog:
         self._observer.synced(time.monotonic() - started_s, len(batch.entries), size_bytes)
 
     def change_key(self, keyring: Keyring) -> None:
-        """Go on in a new segment, under the current key of another keyring, which also has the keys so far.
+        """Starts a new segment with the current key of `keyring`, which must also contain the old keys.
 
         Raises:
-            DurabilityLost: the disk refused; the log takes nothing any more.
+            DurabilityLost: A disk operation failed. The log accepts no further writes.
         """
         if self._failed is not None:
             raise self._failed
@@ -215,17 +213,17 @@ class DurableLog:
         self._write(WriteBatch(self._hard_state, ()))
 
     def release(self, through_index: int) -> None:
-        """Remove the segments that hold no entry after an index.
+        """Removes the segments that contain no entry after `through_index`.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         if self._failed is not None:
             raise self._failed
         try:
             while len(self._kept) > 1 and self._kept[0].last_index <= through_index:
                 self._files.remove(self._kept[0].path)
-                # One at a time: after a loss of power the segments that are left must have no gap.
+                # Sync after each removal so that a power loss cannot leave a gap.
                 self._files.sync_folder(self._folder)
                 del self._kept[0]
         except OSError as error:
@@ -233,7 +231,7 @@ class DurableLog:
             raise self._failed from error
 
     def close(self) -> None:
-        """Give unwritten space back. Everything acknowledged is on disk already."""
+        """Closes the current segment and frees its unused space."""
         if self._writer is not None and self._failed is None:
             self._writer.finish()
         self._writer = None
@@ -255,19 +253,19 @@ class DurableLog:
         self._observer.log_rolled(len(self._kept))
 
     def _check_chain(self, segments: Sequence[SegmentContents]) -> None:
-        """Refuse a set of segments of which one is missing, or one but the last ends early."""
+        """Raises `LogCorrupt` if a segment is missing or any but the last is truncated."""
         for earlier, later in pairwise(segments):
             if earlier.torn:
-                raise LogCorrupt(earlier.path, earlier.end_offset, "the record is cut short, but later segments exist")
+                raise LogCorrupt(earlier.path, earlier.end_offset, "the record is truncated, but later segments exist")
             if later.number != earlier.number + 1:
                 missing = segment_name(earlier.number + 1)
-                raise LogCorrupt(later.path, 0, f"segment {missing}, which comes before it, is missing")
+                raise LogCorrupt(later.path, 0, f"the preceding segment {missing} is missing")
             if later.first_sequence != earlier.next_sequence:
                 lost = later.first_sequence - earlier.next_sequence
-                raise LogCorrupt(earlier.path, earlier.end_offset, f"{lost} records are missing at its end")
+                raise LogCorrupt(earlier.path, earlier.end_offset, f"the last {lost} records are missing")
 
     def _collect(self, segments: Sequence[SegmentContents], snapshot_index: int) -> tuple[Entry, ...]:
-        """Replay the batches: the latest hard state, and the entries that were not replaced."""
+        """Replays the batches to restore the hard state, and returns the surviving entries."""
         entries: list[Entry] = []
         for segment in segments:
             last_index = 0
@@ -286,14 +284,14 @@ class DurableLog:
             raise LogCorrupt(
                 segments[0].path,
                 HEADER_BYTES,
-                f"entries {snapshot_index + 1} to {entries[0].index - 1}, after the snapshot, are missing",
+                f"entries {snapshot_index + 1} to {entries[0].index - 1} are missing after the snapshot",
             )
         if entries and entries[-1].term > self._hard_state.term:
-            raise LogCorrupt(segments[-1].path, HEADER_BYTES, "an entry is of a later term than the hard state")
+            raise LogCorrupt(segments[-1].path, HEADER_BYTES, "an entry has a later term than the hard state")
         return tuple(entries)
 
     def _repair(self, segments: Sequence[SegmentContents], names: Sequence[str]) -> None:
-        """Cut the torn tail, remove an empty last segment and files that never got their name."""
+        """Truncates a torn tail and removes temporary files and an empty last segment."""
         for name in names:
             if name.endswith(ASIDE_SUFFIX):
                 self._files.remove(self._folder / name)
@@ -308,7 +306,7 @@ class DurableLog:
             self._kept.pop()
             self._next_number = last.number
         elif last.size_bytes > last.end_offset:
-            # Now, and synced: once another segment follows, a torn tail would be taken for damage.
+            # Truncate and sync now: once another segment follows, a torn tail looks like corruption.
             file = self._files.open(last.path)
             try:
                 file.truncate(last.end_offset)
@@ -318,11 +316,11 @@ class DurableLog:
 
 
 def _place(entries: list[Entry], entry: Entry, segment: SegmentContents) -> None:
-    """Put an entry where its index says, as the log did when it was written."""
+    """Appends an entry during replay, replacing any entries at or after its index."""
     if entries and entry.index <= entries[-1].index:
         del entries[max(0, entry.index - entries[0].index) :]
     elif entries and entry.index > entries[-1].index + 1:
         raise LogCorrupt(
-            segment.path, HEADER_BYTES, f"entries {entries[-1].index + 1} to {entry.index - 1} are missing in it"
+            segment.path, HEADER_BYTES, f"entries {entries[-1].index + 1} to {entry.index - 1} are missing"
         )
     entries.append(entry)

@@ -1,7 +1,6 @@
-"""The seam between the log and the disk.
+"""The file system interface of the log.
 
-Everything the log does to a file goes through here, so that tests can put a disk underneath that loses
-what was not synced, tears writes, and fails.
+All file access goes through it, so tests can simulate lost writes, torn writes and I/O errors.
 """
 
 import fcntl
@@ -15,79 +14,79 @@ _FILE_MODE = 0o600
 
 
 class WritableFile(Protocol):
-    """A file open for writing. All methods raise OSError when the disk refuses."""
+    """A file open for writing. All methods raise OSError on failure."""
 
     def write(self, offset_bytes: int, data: bytes) -> None:
-        """Write all of `data` at an offset."""
+        """Writes all of `data` at an offset."""
         ...
 
     def truncate(self, size_bytes: int) -> None:
-        """Cut the file to a size."""
+        """Truncates the file."""
         ...
 
     def sync_data(self) -> None:
-        """Return once contents, and the size needed to read them back, are on stable storage."""
+        """Flushes the contents and the file size to stable storage."""
         ...
 
     def close(self) -> None:
-        """Close without syncing."""
+        """Closes the file without syncing."""
         ...
 
 
 class FolderLock(Protocol):
-    """Keeps a second process out of a state folder."""
+    """An exclusive lock on a state directory."""
 
     def release(self) -> None:
-        """Give the lock back."""
+        """Releases the lock."""
         ...
 
 
 class Files(Protocol):
-    """The file operations the log needs. All raise OSError when the disk refuses."""
+    """The file operations that the log needs. All raise OSError on failure."""
 
     def lock(self, path: Path) -> FolderLock | None:
-        """Lock a file, made if missing; None when another process holds it."""
+        """Locks a file, creating it if necessary. Returns None if another process holds the lock."""
         ...
 
     def mode(self, path: Path) -> int:
-        """Permission bits of a file."""
+        """Returns the permission bits of a file."""
         ...
 
     def make_folder(self, path: Path) -> None:
-        """Create a folder, readable by its owner alone, if it is missing, and sync its parent."""
+        """Creates an owner-only directory if it is missing, and syncs its parent."""
         ...
 
     def list(self, folder: Path) -> list[str]:
-        """Names in a folder, sorted."""
+        """Returns the sorted names in a directory."""
         ...
 
     def read(self, path: Path, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
-        """Contents of a file, or a part of it; shorter than asked for at the end of the file."""
+        """Reads all or part of a file. Returns fewer bytes at the end of the file."""
         ...
 
     def create(self, path: Path, preallocate_bytes: int = 0) -> WritableFile:
-        """Create a file that must not exist, reserving zeroed space."""
+        """Creates a new file and preallocates zeroed space. Fails if the file exists."""
         ...
 
     def open(self, path: Path) -> WritableFile:
-        """Open an existing file for writing."""
+        """Opens an existing file for writing."""
         ...
 
     def rename(self, source: Path, target: Path) -> None:
-        """Put a file in the place of another, at once."""
+        """Renames a file atomically, replacing the target."""
         ...
 
     def remove(self, path: Path) -> None:
-        """Remove a file."""
+        """Removes a file."""
         ...
 
     def sync_folder(self, folder: Path) -> None:
-        """Return once the folder's creations, renames and removals are on stable storage."""
+        """Flushes a directory's entries to stable storage."""
         ...
 
 
 class _OsFile:
-    """A file of the operating system."""
+    """A `WritableFile` backed by a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -124,10 +123,10 @@ class _FlockLock:
 
 
 class OsFiles:
-    """The files of the operating system."""
+    """The real file system."""
 
     def lock(self, path: Path) -> FolderLock | None:
-        """See `Files.lock`."""
+        """Locks a file with flock(2). Returns None if it is already locked."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -137,28 +136,28 @@ class OsFiles:
         return _FlockLock(descriptor)
 
     def mode(self, path: Path) -> int:
-        """See `Files.mode`."""
+        """Returns the permission bits of a file."""
         return stat.S_IMODE(path.stat().st_mode)
 
     def make_folder(self, path: Path) -> None:
-        """See `Files.make_folder`."""
+        """Creates an owner-only directory if it is missing, and syncs its parent."""
         if path.is_dir():
             return
         path.mkdir(mode=_FOLDER_MODE, parents=True, exist_ok=True)
         self.sync_folder(path.parent)
 
     def list(self, folder: Path) -> list[str]:
-        """See `Files.list`."""
+        """Returns the sorted names in a directory."""
         return sorted(path.name for path in folder.iterdir())
 
     def read(self, path: Path, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
-        """See `Files.read`."""
+        """Reads all or part of a file."""
         with path.open("rb") as file:
             file.seek(offset_bytes)
             return file.read() if size_bytes is None else file.read(size_bytes)
 
     def create(self, path: Path, preallocate_bytes: int = 0) -> WritableFile:
-        """See `Files.create`."""
+        """Creates an owner-only file and preallocates space with posix_fallocate(3)."""
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _FILE_MODE)
         try:
             if preallocate_bytes:
@@ -170,19 +169,19 @@ class OsFiles:
         return _OsFile(descriptor)
 
     def open(self, path: Path) -> WritableFile:
-        """See `Files.open`."""
+        """Opens an existing file for writing."""
         return _OsFile(os.open(path, os.O_WRONLY | os.O_CLOEXEC))
 
     def rename(self, source: Path, target: Path) -> None:
-        """See `Files.rename`."""
+        """Renames a file atomically."""
         source.rename(target)
 
     def remove(self, path: Path) -> None:
-        """See `Files.remove`."""
+        """Removes a file."""
         path.unlink()
 
     def sync_folder(self, folder: Path) -> None:
-        """See `Files.sync_folder`."""
+        """Calls fsync(2) on a directory."""
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)

@@ -1,16 +1,15 @@
-"""Frames: how one batch stands in a segment, and how a torn one is told from a damaged one.
+"""The frame format of log segments, and how to distinguish a torn write from corruption.
 
-A frame is a header of 16 bytes, an encrypted body and padding, and begins at a multiple of 16 bytes:
+A frame holds one batch. It is aligned to 16 bytes and consists of a header, an encrypted body and padding:
 
     magic 4 | body length 4 | checksum of the rest 4 | checksum of the header 4
     ciphertext and tag ... | zeros, then 0xEE, up to the next multiple of 16
 
-Space that was not written yet reads as zeros, and a disk writes whole sectors of 512 bytes, in any order.
-So a frame whose write was cut short has a sector of zeros in it, or ends in a zero, or runs past the end of
-the file; ciphertext has no sector of zeros. Anything else that does not add up was written once and has
-changed since. And as a frame is written only after the one before it was synced, a frame that is followed by
-a good one was whole once. The header's checksum covers the salt of the segment and the place of the frame,
-so that bytes of another file, or moved ones, are no frame.
+Unwritten space reads as zeros, and a disk writes whole 512-byte sectors in any order. A torn frame therefore contains
+an all-zero sector (which ciphertext never does), ends in a zero or extends past the end of the file. Any other mismatch
+is corruption. So is a bad frame followed by a valid one, because each frame is synced before the next is written.
+
+The header checksum covers the segment's salt and the frame's offset, so a moved or copied frame is invalid.
 """
 
 import struct
@@ -33,29 +32,29 @@ _SEQUENCE = struct.Struct(">Q")
 
 
 class Fault(Enum):
-    """Why there is no frame at an offset."""
+    """The reason why there is no valid frame at an offset."""
 
-    #: Zeros from here to the end of the file: nothing was ever written.
+    #: The rest of the file is zeros and was never written.
     END = "end"
-    #: The write was cut short; it was never acknowledged.
+    #: The write was interrupted and never acknowledged.
     TORN = "torn"
-    #: It was written whole, and has changed since.
+    #: The frame was written completely but has changed since.
     DAMAGED = "damaged"
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A good frame."""
+    """A valid frame."""
 
     #: The decrypted body.
     plain: bytes
-    #: Where the next frame begins.
+    #: Offset of the next frame.
     end_offset: int
 
 
 @dataclass(frozen=True, slots=True)
 class NoFrame:
-    """There is no good frame; `why` completes the sentence 'the record ...'."""
+    """A missing or invalid frame. `why` completes the sentence 'the record ...'."""
 
     fault: Fault
     why: str
@@ -69,12 +68,12 @@ class FrameCodec:
         self._salt = salt
 
     def seal(self, plain: bytes, offset: int, sequence: int) -> bytes:
-        """The frame of a batch.
+        """Encrypts a batch and returns its frame.
 
         Args:
-            plain: the batch.
-            offset: where in the segment it will stand; serves as the nonce, so no two frames may share one.
-            sequence: its number in the log, authenticated with it.
+            plain: The encoded batch.
+            offset: The frame's position in the segment. It is the nonce and must never be reused.
+            sequence: The frame's sequence number, used as associated data.
         """
         body = self._cipher.encrypt(_NONCE.pack(offset), plain, _SEQUENCE.pack(sequence))
         pad_bytes = ALIGNMENT_BYTES - len(body) % ALIGNMENT_BYTES
@@ -82,13 +81,13 @@ class FrameCodec:
         return self._header(len(body), crc32(rest), offset) + rest
 
     def read(self, segment: bytes, written_end: int, offset: int, sequence: int) -> Frame | NoFrame:
-        """The frame at an offset of a segment's bytes.
+        """Reads and decrypts one frame.
 
         Args:
-            segment: all of them.
-            written_end: offset after the last byte that is not zero.
-            offset: where the frame begins.
-            sequence: its number in the log.
+            segment: The contents of the whole segment.
+            written_end: The offset after the last non-zero byte.
+            offset: The start of the frame.
+            sequence: The expected sequence number.
         """
         body_bytes = self._body_length(segment, offset)
         if body_bytes is None:
@@ -97,16 +96,16 @@ class FrameCodec:
         rest = segment[offset + HEADER_BYTES : end]
         if crc32(rest) != _HEADER.unpack_from(segment, offset)[2] or len(rest) != end - offset - HEADER_BYTES:
             if _was_torn(segment, offset, end):
-                return NoFrame(Fault.TORN, "was not written to its end")
+                return NoFrame(Fault.TORN, "is incomplete")
             return NoFrame(Fault.DAMAGED, "does not match its checksum")
         try:
             plain = self._cipher.decrypt(_NONCE.pack(offset), rest[:body_bytes], _SEQUENCE.pack(sequence))
         except InvalidTag:
-            return NoFrame(Fault.DAMAGED, f"is not record {sequence} of this log, or was altered on purpose")
+            return NoFrame(Fault.DAMAGED, f"is not record {sequence} of this log, or was tampered with")
         return Frame(plain, end)
 
     def find_good_after(self, segment: bytes, offset: int) -> int | None:
-        """Offset of the next frame whose checksums match, if there is one."""
+        """Returns the offset of the next frame with valid checksums, if any."""
         at = segment.find(_MAGIC, offset + 1)
         while at >= 0:
             if at % ALIGNMENT_BYTES == 0 and (body_bytes := self._body_length(segment, at)) is not None:
@@ -122,7 +121,7 @@ class FrameCodec:
         return _HEADER.pack(_MAGIC, body_bytes, rest_checksum, checksum)
 
     def _body_length(self, segment: bytes, offset: int) -> int | None:
-        """Length of the body when the header at an offset is good."""
+        """Returns the body length of the frame at `offset`, or None if its header is invalid."""
         header = segment[offset : offset + HEADER_BYTES]
         if len(header) < HEADER_BYTES:
             return None
@@ -133,7 +132,7 @@ class FrameCodec:
 
 
 def sealed_bytes(plain_bytes: int) -> int:
-    """Size of the frame of a batch of a size."""
+    """Returns the frame size for a batch of `plain_bytes`."""
     tag_bytes = 16
     return _end_offset(0, plain_bytes + tag_bytes)
 
@@ -144,18 +143,18 @@ def _end_offset(offset: int, body_bytes: int) -> int:
 
 
 def _no_header(segment: bytes, written_end: int, offset: int) -> NoFrame:
-    """Why there is no good header at an offset."""
+    """Classifies a missing or invalid header."""
     if written_end <= offset:
         return NoFrame(Fault.END, "was never written")
     if written_end <= offset + HEADER_BYTES:
-        return NoFrame(Fault.TORN, "ends in its header")
+        return NoFrame(Fault.TORN, "has a truncated header")
     if segment[offset : offset + HEADER_BYTES] == bytes(HEADER_BYTES):
-        return NoFrame(Fault.TORN, "has no header, though bytes follow")
+        return NoFrame(Fault.TORN, "has data but no header")
     return NoFrame(Fault.DAMAGED, "has a header that does not match its checksum")
 
 
 def _was_torn(segment: bytes, offset: int, end: int) -> bool:
-    """Whether a frame with a good header shows that its write was cut short."""
+    """Returns whether a frame with a valid header shows signs of an interrupted write."""
     if end > len(segment) or segment[end - 1] == 0:
         return True
     first_sector = (offset // SECTOR_BYTES + 1) * SECTOR_BYTES

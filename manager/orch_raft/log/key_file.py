@@ -1,8 +1,8 @@
-"""The file with the data keys: in clear, or sealed with a key of the cluster that no manager keeps (autolock).
+"""The file that stores the data keys, in plaintext or sealed with the cluster's unlock key (autolock).
 
-It is readable by its owner alone, written aside, synced and renamed. In clear it is a keyring's text. Sealed it is one
-line, `sealed-1 <salt> <ciphertext and tag>` in hex: that text under AES-256-GCM with a key derived (HKDF, RFC 5869)
-from the unlock key and the salt. Every writing takes a new salt, so no key is used twice and the nonce may be constant.
+The file is owner-only and replaced atomically. In plaintext it holds a formatted `Keyring`. A sealed file has one line,
+`sealed-1 <salt> <ciphertext and tag>` in hex. It is encrypted with AES-256-GCM under a key derived from the unlock key
+and the salt (HKDF, RFC 5869). Every write uses a new salt, so the nonce can be constant.
 """
 
 from pathlib import Path
@@ -24,10 +24,10 @@ MIN_UNLOCK_KEY_BYTES = 16
 
 
 def create_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> Keyring:
-    """Make a new data key and its file, synced.
+    """Generates a data key and writes it to the key file.
 
     Raises:
-        OSError: the disk refused.
+        OSError: A disk operation failed.
     """
     keyring = Keyring.generate()
     write_key_file(files, path, keyring, unlock_key)
@@ -35,10 +35,10 @@ def create_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -
 
 
 def write_key_file(files: Files, path: Path, keyring: Keyring, unlock_key: bytes | None = None) -> None:
-    """Put a keyring in the place of the one in the file, at once, and sync it; sealed when there is an unlock key.
+    """Replaces the key file atomically and durably, sealing it if an unlock key is given.
 
     Raises:
-        OSError: the disk refused; the old file or the new one is there.
+        OSError: A disk operation failed. Either the old or the new file is in place.
     """
     text = keyring.format() if unlock_key is None else _seal(keyring, unlock_key)
     aside = path.with_suffix(".tmp")
@@ -55,7 +55,7 @@ def write_key_file(files: Files, path: Path, keyring: Keyring, unlock_key: bytes
 
 
 def is_sealed(files: Files, path: Path) -> bool:
-    """Whether the file needs an unlock key. False when it cannot be read."""
+    """Returns whether the file needs an unlock key, or False if it cannot be read."""
     try:
         return files.read(path).startswith(_SEALED.encode())
     except OSError:
@@ -63,27 +63,27 @@ def is_sealed(files: Files, path: Path) -> bool:
 
 
 def read_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> Keyring:
-    """Read the data keys.
+    """Reads the data keys.
 
-    An unlock key for a file in clear is ignored: a manager that was unlocked keeps its command line.
+    The unlock key is ignored for a plaintext file, so a manager can keep its arguments after autolock is turned off.
 
     Raises:
-        DataKeyError: the file is missing, unreadable, open to others, or not a key file.
-        StateLocked: it is sealed, and there is no unlock key or another one.
+        DataKeyError: The file is missing, unreadable, malformed or accessible to other users.
+        StateLocked: The file is sealed, and the unlock key is missing or wrong.
     """
     try:
         text = files.read(path).decode()
         others_may_read = files.mode(path) & 0o077
     except FileNotFoundError as error:
         raise DataKeyError(
-            f"cannot decrypt the state folder: the key file {path} is missing; put it back from a backup"
+            f"cannot decrypt the state directory: the key file {path} is missing; restore it from a backup"
         ) from error
     except (OSError, UnicodeDecodeError) as error:
         raise DataKeyError(f"cannot read the key file {path}: {error}; check its owner and mode") from error
     if others_may_read:
         raise DataKeyError(
-            f"will not use the key file {path}: others than its owner may read it; run `chmod 600 {path}`, "
-            f"and rotate the key if they may have read it"
+            f"refusing to use the key file {path}: it is accessible to other users; run `chmod 600 {path}`, "
+            "and rotate the key if it may have been exposed"
         )
     if text.startswith(_SEALED):
         text = _unseal(text, path, unlock_key)
@@ -92,7 +92,7 @@ def read_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> 
 
 def _cipher(unlock_key: bytes, salt: bytes) -> AESGCM:
     if len(unlock_key) < MIN_UNLOCK_KEY_BYTES:
-        raise ValueError(f"an unlock key has at least {MIN_UNLOCK_KEY_BYTES} bytes, not {len(unlock_key)}")
+        raise ValueError(f"an unlock key must have at least {MIN_UNLOCK_KEY_BYTES} bytes, not {len(unlock_key)}")
     return AESGCM(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=salt, info=_PURPOSE).derive(unlock_key))
 
 
@@ -104,11 +104,11 @@ def _seal(keyring: Keyring, unlock_key: bytes) -> str:
 
 def _unseal(text: str, path: Path, unlock_key: bytes | None) -> str:
     if unlock_key is None:
-        raise StateLocked(path, "it needs the unlock key")
+        raise StateLocked(path, "requires the unlock key")
     try:
         _, salt, sealed = text.split()
         return (
             _cipher(unlock_key, bytes.fromhex(salt)).decrypt(_NONCE, bytes.fromhex(sealed), _SEALED.encode()).decode()
         )
     except (ValueError, InvalidTag):
-        raise StateLocked(path, "the unlock key given does not open it") from None
+        raise StateLocked(path, "the given unlock key does not open it") from None

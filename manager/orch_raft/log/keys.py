@@ -1,9 +1,8 @@
 """The data keys that encrypt the log and the snapshots at rest.
 
-In text there is one key a line: `<key id> <64 hex digits>`. The last one encrypts; the others only decrypt what
-was written before a rotation. Each file that is encrypted has a
-key of its own, derived (HKDF, RFC 5869) from the data key and a random salt in that file's header, so that
-a counter can serve as the nonce and never repeats.
+The text format has one key per line: `<key ID> <64 hex digits>`. The last key encrypts new data; the others decrypt
+data from before a rotation. Each file has its own key, derived from the data key and a random salt in its header (HKDF,
+RFC 5869), so a counter is a safe nonce.
 """
 
 import os
@@ -24,39 +23,39 @@ SALT_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The data keys by id."""
+    """The data keys by ID."""
 
-    #: Id of the key that encrypts.
+    #: ID of the key that encrypts new data.
     current_id: bytes
     _keys: dict[bytes, bytes] = field(repr=False)
 
     @classmethod
     def generate(cls) -> "Keyring":
-        """A keyring with one new random key."""
+        """Returns a keyring with one random key."""
         key_id = secrets.token_bytes(KEY_ID_BYTES)
         return cls(key_id, {key_id: secrets.token_bytes(KEY_BYTES)})
 
     @property
     def key_ids(self) -> frozenset[bytes]:
-        """The ids of all keys."""
+        """The IDs of all keys."""
         return frozenset(self._keys)
 
     def with_new_key(self) -> "Keyring":
-        """The same keys and a new random one, which encrypts."""
+        """Returns a copy with an additional random key as its current key."""
         key_id = secrets.token_bytes(KEY_ID_BYTES)
         return Keyring(key_id, {**self._keys, key_id: secrets.token_bytes(KEY_BYTES)})
 
     def reduced_to(self, key_ids: frozenset[bytes]) -> "Keyring":
-        """Without the keys that are neither among `key_ids` nor the current one."""
+        """Returns a copy with only the current key and those in `key_ids`."""
         kept = {key_id: key for key_id, key in self._keys.items() if key_id in key_ids or key_id == self.current_id}
         return Keyring(self.current_id, kept)
 
     @classmethod
     def parse(cls, text: str, source: Path) -> "Keyring":
-        """Read the text of a key file.
+        """Parses the text of a key file.
 
         Raises:
-            DataKeyError: it is not one.
+            DataKeyError: The text is empty or malformed.
         """
         keys: dict[bytes, bytes] = {}
         key_id = b""
@@ -68,41 +67,41 @@ class Keyring:
                 key_id, key = b"", b""
             if len(key_id) != KEY_ID_BYTES or len(key) != KEY_BYTES:
                 raise DataKeyError(
-                    f"cannot read the data key: {source} line {number} is not a key id and a key in hex; "
-                    f"put the file back from a backup"
+                    f"cannot read the data key: {source} line {number} is not a hexadecimal key ID and key; "
+                    "restore the file from a backup"
                 )
             keys[key_id] = key
         if not keys:
-            raise DataKeyError(f"cannot read the data key: {source} is empty; put the file back from a backup")
+            raise DataKeyError(f"cannot read the data key: {source} is empty; restore the file from a backup")
         return cls(key_id, keys)
 
     def format(self) -> str:
-        """The text of the key file, the current key last."""
+        """Returns the text of the key file, with the current key last."""
         ordered = sorted(self._keys.items(), key=lambda pair: pair[0] == self.current_id)
         return "".join(f"{key_id.hex()} {key.hex()}\n" for key_id, key in ordered)
 
     def cipher(self, key_id: bytes, salt: bytes, purpose: bytes, file: Path) -> AESGCM:
-        """The cipher of one file.
+        """Derives the cipher for one file.
 
         Args:
-            key_id: the data key named in the file's header.
-            salt: the salt in the file's header.
-            purpose: what kind of file it is; keeps the keys of different kinds apart.
-            file: named in the error.
+            key_id: The key ID from the file's header.
+            salt: The salt from the file's header.
+            purpose: The file type, for domain separation.
+            file: The path to show in errors.
 
         Raises:
-            DataKeyError: the key is not in the ring.
+            DataKeyError: The key is not in the keyring.
         """
         key = self._keys.get(key_id)
         if key is None:
             known = ", ".join(known_id.hex() for known_id in self._keys)
             raise DataKeyError(
-                f"cannot decrypt {file}: it needs data key {key_id.hex()}, and the key file holds {known}; "
-                f"put back the key file that belongs to this state folder"
+                f"cannot decrypt {file}: it needs data key {key_id.hex()}, but the key file contains {known}; "
+                "restore the key file that belongs to this state directory"
             )
         return AESGCM(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=salt, info=purpose).derive(key))
 
 
 def new_salt() -> bytes:
-    """A salt for a new file."""
+    """Returns a random salt for a new file."""
     return os.urandom(SALT_BYTES)

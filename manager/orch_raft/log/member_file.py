@@ -1,7 +1,7 @@
-"""The file that says which member of the cluster a state folder belongs to.
+"""The file that identifies the member that owns a state directory.
 
-One line: `<raft id> <stage> <checksum>`, in hex, written aside, synced and renamed. The stage tells a folder that has
-nothing yet from one that lost what it had: a member that forgot its vote must not take part.
+It has one line, `<Raft ID> <phase> <checksum>`, with numbers in hex, and is replaced atomically. The phase
+distinguishes a new directory from one that lost its data: a member that has forgotten its vote must not participate.
 """
 
 from dataclasses import dataclass
@@ -14,25 +14,25 @@ from orch_raft.log.files import Files
 
 
 class MemberPhase(Enum):
-    """How far a state folder has come."""
+    """The initialisation phase of a state directory."""
 
-    #: A cluster is being founded here; without a snapshot there is nothing in it, and founding can be repeated.
+    #: A bootstrap is in progress. It can be repeated as long as there is no snapshot.
     FOUNDING = "founding"
-    #: It waits for its first snapshot from the leader.
+    #: The member is waiting for its first snapshot from the leader.
     JOINING = "joining"
-    #: It has had a snapshot; without one it is damaged.
+    #: The member has had a snapshot. A missing snapshot now means corruption.
     MEMBER = "member"
 
 
 @dataclass(frozen=True, slots=True)
 class MemberFile:
-    """Who works in the folder."""
+    """The contents of the member file."""
 
     raft_id: int
     stage: MemberPhase
 
     def write(self, files: Files, path: Path) -> None:
-        """Put this in the place of what the file says. Raises OSError."""
+        """Replaces the file atomically and durably. Raises OSError on failure."""
         body = f"{self.raft_id:x} {self.stage.value}"
         aside = path.with_suffix(".tmp")
         if aside.name in files.list(path.parent):
@@ -48,11 +48,11 @@ class MemberFile:
 
     @classmethod
     def read(cls, files: Files, path: Path) -> "MemberFile | None":
-        """What the file says; None when there is none.
+        """Reads the file, or returns None if it does not exist.
 
         Raises:
-            MemberFileCorrupt: it does not match its checksum.
-            OSError: it cannot be read.
+            MemberFileCorrupt: The file is malformed or does not match its checksum.
+            OSError: The file cannot be read.
         """
         try:
             raw = files.read(path)

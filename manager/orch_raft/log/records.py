@@ -1,8 +1,7 @@
-"""What the log holds: the hard state, the entries and marks of received snapshots, and their form inside a frame.
+"""The log's record types and their binary encoding.
 
-A batch is what is written and synced together. The hard state stands before the entries in it, so that
-no reader of a prefix sees an entry of a term it does not know of. A mark stands between the two: it discards every
-entry before it.
+A batch holds the hard state, a mark for a received snapshot and entries, in that order. The hard state comes first so
+that no prefix of the log contains an entry from an unknown term.
 """
 
 import struct
@@ -18,23 +17,23 @@ _TAG_RECEIVED = 3
 
 
 class EntryKind(IntEnum):
-    """What an entry is for; the numbers are those of the wire's RaftEntryType."""
+    """The entry types. The values match `RaftEntryType` in raft.proto."""
 
     COMMAND = 1
     MEMBERSHIP = 2
-    #: Written by a new leader, to commit what earlier terms left (Raft paper, section 8).
+    #: The no-op that a new leader appends to commit entries from earlier terms (Raft paper, section 8).
     NEW_TERM = 3
 
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a member must not forget (Raft paper, figure 2)."""
+    """The persistent state of a member (Raft paper, figure 2)."""
 
     #: The latest term it has seen.
     term: int = 0
-    #: Raft id it voted for in that term, 0 for none.
+    #: Raft ID that it voted for in that term, or 0.
     vote: int = 0
-    #: An index known to be committed; a hint, never ahead of the truth.
+    #: A lower bound on the commit index.
     commit: int = 0
 
 
@@ -50,10 +49,9 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class ReceivedMark:
-    """Says that the log begins anew after a snapshot that the leader sent; entries written before are void.
+    """A record that resets the log to a snapshot received from the leader.
 
-    It is the moment at which the snapshot counts: the snapshot lies synced beside the others by then, and gets its
-    name after.
+    Writing it is the commit point of the installation. The snapshot file is synced before and renamed afterwards.
     """
 
     index: int
@@ -62,7 +60,7 @@ class ReceivedMark:
 
 @dataclass(frozen=True, slots=True)
 class WriteBatch:
-    """What is written with one sync."""
+    """The records written with one sync."""
 
     hard_state: HardState | None
     entries: tuple[Entry, ...]
@@ -70,11 +68,11 @@ class WriteBatch:
 
 
 class BatchFormatError(ValueError):
-    """Decrypted bytes are not a batch."""
+    """The data is not a valid batch."""
 
 
 def encode_batch(batch: WriteBatch) -> bytes:
-    """The plain bytes of a batch."""
+    """Encodes a batch, without encrypting it."""
     parts: list[bytes] = []
     if (state := batch.hard_state) is not None:
         parts.append(_HARD_STATE.pack(_TAG_HARD_STATE, state.term, state.vote, state.commit))
@@ -87,10 +85,10 @@ def encode_batch(batch: WriteBatch) -> bytes:
 
 
 def decode_batch(plain: bytes) -> WriteBatch:
-    """The batch in plain bytes.
+    """Decodes a batch.
 
     Raises:
-        BatchFormatError: they are not one.
+        BatchFormatError: The data is malformed.
     """
     hard_state: HardState | None = None
     received: ReceivedMark | None = None
@@ -112,7 +110,7 @@ def decode_batch(plain: bytes) -> WriteBatch:
                 offset += _ENTRY.size
                 data = plain[offset : offset + size]
                 if len(data) != size:
-                    raise BatchFormatError(f"entry {index} ends early")
+                    raise BatchFormatError(f"entry {index} is truncated")
                 entries.append(Entry(index, term, EntryKind(kind), data))
                 offset += size
             else:
@@ -123,5 +121,5 @@ def decode_batch(plain: bytes) -> WriteBatch:
 
 
 def encoded_bytes(batch: WriteBatch) -> int:
-    """An upper bound of the size of `encode_batch`, hard state and mark included."""
+    """Returns an upper bound on the encoded size, allowing for a hard state and a mark."""
     return _HARD_STATE.size + _RECEIVED.size + sum(_ENTRY.size + len(entry.data) for entry in batch.entries)

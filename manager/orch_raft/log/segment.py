@@ -1,10 +1,9 @@
-"""A segment: one preallocated file of frames, written by one life of one process.
+"""Log segments: preallocated files of frames.
 
-After a restart the log goes on in a new segment, so an offset, which is the nonce of the frame that stands
-there, is never written twice under one key. The header is synced before the file gets its name; a segment
-with an unreadable header is therefore damaged, never torn.
+Every restart opens a new segment, so a frame's offset, which is its nonce, is never reused with the same key. The
+header is synced before the file is renamed into place, so an unreadable header always means corruption.
 
-    magic 8 | version 4 | key id 8 | salt 16 | segment number 8 | first sequence 8 | zeros 8 | checksum 4
+    magic 8 | version 4 | key ID 8 | salt 16 | segment number 8 | first sequence 8 | zeros 8 | checksum 4
 """
 
 import struct
@@ -24,7 +23,7 @@ _MAGIC = b"ORCHLOG\n"
 _VERSION = 1
 _PURPOSE = b"orch raft log segment"
 _SUFFIX = ".log"
-#: What a file is called until it is whole.
+#: Suffix of a file that has not been renamed into place yet.
 ASIDE_SUFFIX = ".tmp"
 
 assert HEADER_BYTES % 16 == 0
@@ -44,45 +43,45 @@ class _Header:
 
 @dataclass(frozen=True, slots=True)
 class SegmentContents:
-    """What a segment was found to hold."""
+    """The decoded contents of a segment."""
 
     path: Path
     number: int
     key_id: bytes
     first_sequence: int
-    #: In order.
+    #: The batches in write order.
     batches: tuple[WriteBatch, ...]
-    #: Where its last frame ends.
+    #: Offset after the last valid frame.
     end_offset: int
-    #: Of the file, unwritten space included.
+    #: File size, including unwritten space.
     size_bytes: int
-    #: Whether a write that was cut short stands after the last frame.
+    #: Whether a torn write follows the last valid frame.
     torn: bool
 
     @property
     def next_sequence(self) -> int:
-        """Sequence number that the next frame of the log has."""
+        """The sequence number of the next frame in the log."""
         return self.first_sequence + len(self.batches)
 
 
 def segment_name(number: int) -> str:
-    """File name of a segment; names sort as numbers do."""
+    """Returns a segment's file name. The names sort in numeric order."""
     return f"{number:016d}{_SUFFIX}"
 
 
 def segment_number(name: str) -> int | None:
-    """Number in a segment's file name; None when it is not one."""
+    """Returns the number in a segment's file name, or None for any other name."""
     digits = name.removesuffix(_SUFFIX)
     return int(digits) if name.endswith(_SUFFIX) and len(digits) == 16 and digits.isdigit() else None
 
 
 def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
-    """Read and check a whole segment. Changes nothing.
+    """Reads and validates a segment without modifying it.
 
     Raises:
-        LogCorrupt: something that was written whole cannot be read.
-        DataKeyError: the key that decrypts it is missing.
-        OSError: the file cannot be read.
+        LogCorrupt: A completely written record cannot be read.
+        DataKeyError: The segment's key is missing.
+        OSError: The file cannot be read.
     """
     raw = files.read(path)
     header = _read_header(raw, path)
@@ -97,12 +96,12 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
         try:
             batches.append(decode_batch(found.plain))
         except BatchFormatError as error:
-            raise LogCorrupt(path, offset, f"the record is authentic but not understood: {error}") from error
+            raise LogCorrupt(path, offset, f"the record is authentic but cannot be decoded: {error}") from error
         offset = found.end_offset
     if found.fault is Fault.DAMAGED:
         raise LogCorrupt(path, offset, f"the record {found.why}")
     if found.fault is Fault.TORN and (later := codec.find_good_after(raw, offset)) is not None:
-        raise LogCorrupt(path, offset, f"the record {found.why}, but a good one follows at byte {later}")
+        raise LogCorrupt(path, offset, f"the record {found.why}, but a valid one follows at byte {later}")
     torn = found.fault is Fault.TORN
     return SegmentContents(
         path, header.number, header.key_id, header.first_sequence, tuple(batches), offset, len(raw), torn
@@ -111,19 +110,19 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
 
 def _read_header(raw: bytes, path: Path) -> _Header:
     if len(raw) < HEADER_BYTES:
-        raise LogCorrupt(path, len(raw), "the file ends inside its header")
+        raise LogCorrupt(path, len(raw), "the file header is truncated")
     magic, version, key_id, salt, number, first_sequence, checksum = _HEADER.unpack_from(raw)
     if crc32(raw[: HEADER_BYTES - 4]) != checksum or magic != _MAGIC:
-        raise LogCorrupt(path, 0, "the header of the file does not match its checksum")
+        raise LogCorrupt(path, 0, "the file header does not match its checksum")
     if version != _VERSION:
-        raise LogCorrupt(path, 8, f"it is of format {version} and this version of orch reads format {_VERSION}")
+        raise LogCorrupt(path, 8, f"it has format {version}, but this version of orch reads format {_VERSION}")
     if number != segment_number(path.name):
-        raise LogCorrupt(path, 0, f"the file is segment {number} under another name")
+        raise LogCorrupt(path, 0, f"the file contains segment {number}, which does not match its name")
     return _Header(key_id, salt, number, first_sequence)
 
 
 class SegmentWriter:
-    """Appends frames to a new segment. Every method may raise OSError, after which it must not be used."""
+    """Appends frames to a new segment. The writer must not be used after it raises OSError."""
 
     def __init__(
         self, files: Files, folder: Path, keyring: Keyring, *, number: int, sequence: int, size_bytes: int
@@ -143,11 +142,11 @@ class SegmentWriter:
         files.sync_folder(folder)
 
     def has_room(self, plain_bytes: int) -> bool:
-        """Whether a batch of a size fits."""
+        """Returns whether a batch of `plain_bytes` fits."""
         return self._offset + sealed_bytes(plain_bytes) <= self._size_bytes
 
     def append(self, batch: WriteBatch) -> int:
-        """Write one batch and sync it; return its size on disk."""
+        """Writes and syncs a batch, and returns its size on disk in bytes."""
         frame = self._codec.seal(encode_batch(batch), self._offset, self.sequence)
         self._file.write(self._offset, frame)
         self._file.sync_data()
@@ -156,6 +155,6 @@ class SegmentWriter:
         return len(frame)
 
     def finish(self) -> None:
-        """Give unwritten space back and close. Not synced: reading does not depend on it."""
+        """Frees the unused space and closes the file. Recovery does not depend on this, so it is not synced."""
         self._file.truncate(self._offset)
         self._file.close()

@@ -1,14 +1,15 @@
-"""Snapshots on disk: written aside in encrypted chunks, synced, then renamed.
+"""Snapshot files, which are written in encrypted chunks, synced and renamed into place.
 
-    header: magic 8 | version 4 | key id 8 | salt 16 | index 8 | term 8 | checksum 4
-    chunk 0 holds the membership, the others the state: length 4 | checksum 4 | ciphertext and tag
-    the last chunk has the top bit of its length set
+The format is:
 
-A snapshot that the leader sends is written in the same form under a name of its own (`.received`), whole and synced;
-it gets its true name once the log says that it counts (`records.ReceivedMark`).
+    header: magic 8 | version 4 | key ID 8 | salt 16 | index 8 | term 8 | checksum 4
+    chunk: length 4 | checksum 4 | ciphertext and tag
 
-A chunk's number is its nonce; number, index, term and whether it is the last are authenticated with it, so that
-chunks can be neither moved nor dropped unseen.
+Chunk 0 holds the membership and the others hold the state. The top bit of the length marks the last chunk. The chunk
+number is the nonce. It is authenticated with the index, the term and the last-chunk flag, so reordered or missing
+chunks are detected.
+
+A snapshot from the leader is staged with the suffix `.received` until the log contains its `records.ReceivedMark`.
 """
 
 import io
@@ -41,11 +42,11 @@ _LAST = 1 << 31
 _NONCE = struct.Struct(">4xQ")
 _CONTEXT = struct.Struct(">QQQB")
 _SUFFIX = ".snap"
-#: Index of the snapshot that founds a cluster; entries follow it.
+#: Index of the bootstrap snapshot. Log entries start after it.
 FOUNDING_INDEX = 1
 _ASIDE_SUFFIX = ".tmp"
 _RECEIVED_SUFFIX = ".received"
-#: Bounds what a damaged length can make a reader allocate.
+#: Limits the allocation that a corrupt length can cause.
 _MAX_CHUNK_BYTES = 64 * 1024 * 1024
 
 
@@ -58,7 +59,7 @@ def _context(index: int, term: int, number: int, *, last: bool) -> bytes:
 
 
 class _ChunkWriter(io.RawIOBase):
-    """A stream that encrypts what is written to it into chunks of a file."""
+    """A stream that writes encrypted chunks to a file."""
 
     def __init__(self, file: WritableFile, cipher: AESGCM, meta: SnapshotMeta, offset: int, chunk_bytes: int) -> None:
         super().__init__()
@@ -81,7 +82,7 @@ class _ChunkWriter(io.RawIOBase):
         return len(data)
 
     def put(self, plain: bytes, *, last: bool) -> None:
-        """Write one chunk."""
+        """Writes one chunk."""
         context = _context(self._meta.index, self._meta.term, self._number, last=last)
         sealed = self._cipher.encrypt(_NONCE.pack(self._number), plain, context)
         length = len(sealed) | (_LAST if last else 0)
@@ -90,13 +91,13 @@ class _ChunkWriter(io.RawIOBase):
         self._number += 1
 
     def finish(self) -> None:
-        """Write the last chunk, which may be empty."""
+        """Writes the last chunk, which may be empty."""
         self.put(bytes(self._pending), last=True)
         self._pending.clear()
 
 
 class _ChunkReader(io.RawIOBase):
-    """A stream of the state in a snapshot. Raises SnapshotCorrupt in the middle of reading."""
+    """A stream of the state in a snapshot. Any read may raise `SnapshotCorrupt`."""
 
     def __init__(self, files: Files, path: Path, cipher: AESGCM, index: int, term: int) -> None:
         super().__init__()
@@ -122,7 +123,7 @@ class _ChunkReader(io.RawIOBase):
         return count
 
     def take(self) -> bytes:
-        """The plain bytes of the next chunk."""
+        """Reads and decrypts the next chunk."""
         head = self._files.read(self._path, self._offset, _CHUNK.size)
         if len(head) < _CHUNK.size:
             raise SnapshotCorrupt(self._path, self._offset, "the file ends before its last chunk")
@@ -143,7 +144,7 @@ class _ChunkReader(io.RawIOBase):
 
 
 class SnapshotReceiver:
-    """Takes a snapshot that arrives in pieces. Not safe for use by two threads at once."""
+    """Stages an incoming snapshot on disk. Not thread-safe."""
 
     def __init__(self, files: Files, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int) -> None:
         self.meta = meta
@@ -157,11 +158,11 @@ class SnapshotReceiver:
         self._chunks = _begin(self._file, path, keyring, meta, chunk_bytes)
 
     def write(self, data: bytes) -> None:
-        """Take the next piece of the state. Raises OSError."""
+        """Appends state data. Raises OSError on failure."""
         self._chunks.write(data)
 
     def finish(self) -> int:
-        """Make it durable beside the others; return its size in bytes. Raises OSError."""
+        """Syncs the staged snapshot and returns its size in bytes. Raises OSError on failure."""
         self._chunks.finish()
         self._file.sync_data()
         self._file.close()
@@ -170,14 +171,14 @@ class SnapshotReceiver:
         return self._chunks.offset
 
     def abandon(self) -> None:
-        """Forget an unfinished one. What cannot be removed now goes at the next start."""
+        """Discards an incomplete snapshot. If removal fails, the next start cleans it up."""
         self._file.close()
         with suppress(OSError):
             self._files.remove(self._aside)
 
 
 class SnapshotFolder:
-    """The snapshots in one folder, of which the newest counts. `save`, `pinned` and `install` may run at once."""
+    """The snapshots in one directory. `save`, `pinned` and `install` may run concurrently."""
 
     def __init__(self, files: Files, folder: Path, keyring: Keyring, chunk_bytes: int) -> None:
         self._files = files
@@ -188,22 +189,22 @@ class SnapshotFolder:
         self._pins: Counter[str] = Counter()
 
     def is_empty(self) -> bool:
-        """Whether there is no snapshot."""
+        """Returns whether there are no snapshots."""
         return not self._names()
 
     def change_key(self, keyring: Keyring) -> None:
-        """Encrypt what comes from now on with the current key of another keyring."""
+        """Encrypts future snapshots with the current key of `keyring`."""
         self._keyring = keyring
 
     def key_ids(self) -> frozenset[bytes]:
-        """The data keys that the snapshots need. Raises OSError."""
+        """Returns the IDs of the data keys that the snapshots use. Raises OSError on failure."""
         return frozenset(_Header.read(self._files, self._folder / name).key_id for name in self._names())
 
     def save(self, meta: SnapshotMeta, write_state: SnapshotWriter) -> int:
-        """Write a snapshot, and when it is safe on disk remove the older ones; return its size in bytes.
+        """Writes a snapshot durably, removes the older ones and returns its size in bytes.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         path = self._folder / _name(meta.term, meta.index)
         aside = path.with_suffix(_ASIDE_SUFFIX)
@@ -219,24 +220,24 @@ class SnapshotFolder:
         return size_bytes
 
     def receive(self, meta: SnapshotMeta) -> SnapshotReceiver:
-        """Begin to take a snapshot that the leader sends.
+        """Starts receiving a snapshot from the leader.
 
         Raises:
-            OSError: the disk refused.
+            OSError: A disk operation failed.
         """
         path = self._folder / _name(meta.term, meta.index)
         return SnapshotReceiver(self._files, path, self._keyring, meta, self._chunk_bytes)
 
     def has_received(self, index: int, term: int) -> bool:
-        """Whether a received snapshot lies there whole, without its name yet."""
+        """Returns whether a received snapshot is staged and complete."""
         name = _name(term, index)
         return Path(name).with_suffix(_RECEIVED_SUFFIX).name in self._files.list(self._folder)
 
     def install(self, index: int, term: int) -> None:
-        """Give a received snapshot its name, and remove the older ones. The log must say already that it counts.
+        """Renames a staged snapshot into place and removes the older ones. Its mark must already be in the log.
 
         Raises:
-            DurabilityLost: the disk refused.
+            DurabilityLost: A disk operation failed.
         """
         path = self._folder / _name(term, index)
         try:
@@ -247,28 +248,28 @@ class SnapshotFolder:
             raise DurabilityLost(f"install the snapshot {path}", error) from error
 
     def discard_received(self, index: int, term: int) -> None:
-        """Remove a received snapshot that is not wanted. Raises OSError."""
+        """Removes a staged snapshot. Raises OSError on failure."""
         if self.has_received(index, term):
             self._files.remove((self._folder / _name(term, index)).with_suffix(_RECEIVED_SUFFIX))
 
     @staticmethod
     def has_state(meta: SnapshotMeta) -> bool:
-        """Whether a snapshot has a state; the one that founded the cluster has only members."""
+        """Returns whether a snapshot contains state. The bootstrap snapshot only has a membership."""
         return meta.index > FOUNDING_INDEX
 
     def open_latest(self) -> tuple[SnapshotMeta, BinaryIO]:
-        """The newest snapshot, of which there must be one: what it covers, and a stream of its state.
+        """Returns the metadata and state stream of the latest snapshot, which must exist.
 
         Raises:
-            SnapshotCorrupt: it cannot be read; reading the stream may raise it too.
-            DataKeyError: a key is missing.
-            OSError: the disk refused.
+            SnapshotCorrupt: The snapshot cannot be read. Reading the stream may also raise this.
+            DataKeyError: A key is missing.
+            OSError: A disk operation failed.
         """
         return self._open(self._names()[-1])
 
     @contextmanager
     def pinned(self) -> Iterator[tuple[SnapshotMeta, BinaryIO]]:
-        """The newest snapshot, which stays on disk for as long as the context lasts. Raises as `open_latest`."""
+        """Opens the latest snapshot like `open_latest` and protects it from removal until the context exits."""
         with self._guard:
             name = self._names()[-1]
             self._pins[name] += 1
@@ -279,7 +280,7 @@ class SnapshotFolder:
                 self._pins[name] -= 1
 
     def remove_leftovers(self) -> None:
-        """Remove snapshots that never got their name, and all but the newest."""
+        """Removes temporary and staged files and all but the latest snapshot."""
         for name in self._files.list(self._folder):
             if name.endswith((_ASIDE_SUFFIX, _RECEIVED_SUFFIX)):
                 self._files.remove(self._folder / name)
@@ -299,7 +300,7 @@ class SnapshotFolder:
         path = self._folder / name
         header = _Header.read(self._files, path)
         if name != _name(header.term, header.index):
-            raise SnapshotCorrupt(path, 0, "it is another snapshot under this name")
+            raise SnapshotCorrupt(path, 0, "its header does not match its file name")
         cipher = self._keyring.cipher(header.key_id, header.salt, _PURPOSE, path)
         reader = _ChunkReader(self._files, path, cipher, header.index, header.term)
         try:
@@ -323,7 +324,7 @@ class SnapshotFolder:
 
 @dataclass(frozen=True, slots=True)
 class _Header:
-    """What stands at the head of a snapshot."""
+    """The header of a snapshot file."""
 
     key_id: bytes
     salt: bytes
@@ -332,18 +333,18 @@ class _Header:
 
     @classmethod
     def read(cls, files: Files, path: Path) -> "_Header":
-        """The header of a file. Raises SnapshotCorrupt, OSError."""
+        """Reads the header. Raises `SnapshotCorrupt` or OSError on failure."""
         raw = files.read(path, 0, _HEADER_BYTES)
         if len(raw) < _HEADER_BYTES or crc32(raw[: _HEADER.size]) != int.from_bytes(raw[_HEADER.size :], "big"):
             raise SnapshotCorrupt(path, 0, "its header does not match its checksum")
         magic, version, key_id, salt, index, term = _HEADER.unpack_from(raw)
         if magic != _MAGIC or version != _VERSION:
-            raise SnapshotCorrupt(path, 0, f"it is of format {version}; this version of orch reads format {_VERSION}")
+            raise SnapshotCorrupt(path, 0, f"it has format {version}, but this version of orch reads format {_VERSION}")
         return cls(key_id, salt, index, term)
 
 
 def _begin(file: WritableFile, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int) -> _ChunkWriter:
-    """Write the head and the membership of a snapshot; the state goes to what is returned."""
+    """Writes the header and the membership, and returns the stream for the state."""
     membership = meta.membership.to_bytes()
     salt = new_salt()
     key_id = keyring.current_id

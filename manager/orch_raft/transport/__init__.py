@@ -1,1 +1,1 @@
-"""How members' messages travel: `seam` is what the engine asks for, `client` and `service` do it over gRPC."""
+"""Message transport: `interface` defines it, and `client` and `service` implement it over gRPC."""

@@ -1,4 +1,4 @@
-"""The sending half of the gRPC transport: a stream of messages to each member, and snapshots beside it."""
+"""The sending half of the gRPC transport: one message stream per member, and separate calls for snapshots."""
 
 import asyncio
 import contextlib
@@ -20,14 +20,14 @@ from orch_rpc.certificates import MANAGER_SERVER_NAME
 from orch_rpc.identity import IdentitySource
 
 _log = logs.get("raft")
-#: Makes a channel to `host:port`. The transport closes it. May raise OrchError.
+#: Opens a channel to `host:port`, which the transport later closes. May raise OrchError.
 ChannelFactory = Callable[[str], grpc.aio.Channel]
-#: How long a member that has left is still sent to: it has to hear that it was removed.
+#: How long the stream to a removed member stays open, so that it can be notified of its removal.
 _FAREWELL_S = 5.0
 _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000
 
-#: Options that a channel between managers should have: a peer that froze or was cut off is noticed, and found again,
-#: within seconds, and no other channel's state is shared.
+#: Options for channels between managers. They detect a frozen or partitioned peer and reconnect within seconds, and
+#: they share no state with other channels.
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 2_000),
@@ -64,8 +64,8 @@ class GrpcTransport:
     """A `Transport` over gRPC.
 
     Args:
-        open_channel: makes a channel to an address.
-        own_address: where this member is reached, `host:port`; told to peers that do not know it.
+        open_channel: Opens a channel to an address.
+        own_address: The `host:port` to advertise to peers.
     """
 
     def __init__(self, open_channel: ChannelFactory, own_address: str) -> None:
@@ -85,12 +85,12 @@ class GrpcTransport:
         self._closed = False
 
     def start(self, raft_id: int, receiver: Receiver) -> None:
-        """See `Transport.start`."""
+        """Starts the transport for the local member."""
         self._raft_id = raft_id
         self._receiver = receiver
 
     def set_members(self, members: Mapping[int, Member]) -> None:
-        """See `Transport.set_members`."""
+        """Updates the membership and disconnects from members that have moved or been removed."""
         loop = asyncio.get_running_loop()
         for raft_id, recorded in members.items():
             if raft_id in self._members and self._members[raft_id].address != recorded.address:
@@ -104,14 +104,14 @@ class GrpcTransport:
                 self._forget(raft_id)
 
     def send(self, messages: Sequence[Message]) -> None:
-        """See `Transport.send`."""
+        """Queues messages and reports the peers for which that fails as unreachable."""
         for message in messages:
             peer = self._peers.get(message.to) or self._connect(message.to)
             if peer is None or not peer.send(message):
                 self._tell_unreachable(message.to)
 
     def send_snapshot(self, message: Message, open_snapshot: SnapshotOpener) -> None:
-        """See `Transport.send_snapshot`."""
+        """Sends the latest snapshot in the background, at most one per peer at a time."""
         raft_id = message.to
         peer = self._peers.get(raft_id) or self._connect(raft_id)
         if peer is None or raft_id in self._snapshots:
@@ -121,7 +121,7 @@ class GrpcTransport:
         self._snapshots[raft_id] = task
 
     def heard_from(self, raft_id: int, address: str) -> None:
-        """A member that the membership may not name said where it is reached."""
+        """Records the address that a peer advertised. The peer need not be in the membership."""
         if address and self._heard_addresses.get(raft_id) != address:
             self._heard_addresses[raft_id] = address
             peer = self._peers.get(raft_id)
@@ -129,7 +129,7 @@ class GrpcTransport:
                 self._forget(raft_id)
 
     async def close(self) -> None:
-        """See `Transport.close`."""
+        """Cancels snapshot transfers and closes all streams."""
         self._closed = True
         for timer in self._farewells.values():
             timer.cancel()
@@ -173,7 +173,7 @@ class GrpcTransport:
             self._receiver.unreachable(raft_id)
 
     def _tell_removed(self, peer_id: int) -> None:
-        """A peer refused the stream because this member was removed."""
+        """Reports that a peer rejected the stream because this member was removed."""
         if self._receiver is not None:
             self._receiver.messages_arrived([Message(MessageKind.REMOVED, peer_id, self._raft_id, 0)])
 
@@ -185,11 +185,11 @@ class GrpcTransport:
         ok = False
         try:
             async with contextlib.aclosing(_chunks(message, open_snapshot)) as chunks:
-                # The stubs of grpc know asynchronous calls that write in pieces as little as those of the contract do.
+                # The type stubs do not cover asynchronous client-streaming calls.
                 call: Any = cast("Any", RaftStub(peer.channel)).Snapshot()
                 try:
                     async for chunk in chunks:
-                        # The watchdog: a receiver that takes no more must not hold the file, and this, for ever.
+                        # A stalled receiver must not pin the snapshot and this task forever.
                         async with asyncio.timeout(_CHUNK_TIMEOUT_S):
                             await call.write(chunk)
                     async with asyncio.timeout(_CHUNK_TIMEOUT_S):
@@ -209,7 +209,7 @@ class GrpcTransport:
 
 
 async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGenerator[raft_pb2.RaftSnapshotChunk, None]:
-    """The newest snapshot in pieces, read in threads."""
+    """Yields the latest snapshot in chunks, reading it in a thread."""
     opened = open_snapshot()
     meta, stream = await asyncio.to_thread(opened.__enter__)
     try:
@@ -218,7 +218,7 @@ async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGener
             data = await asyncio.to_thread(_read, stream)
             last = len(data) < defaults.RAFT_CHUNK_BYTES
             chunk = raft_pb2.RaftSnapshotChunk(term=message.term, offset=offset, data=data, last=last)
-            setattr(chunk, "from", message.sender)  # a keyword
+            setattr(chunk, "from", message.sender)  # `from` is a Python keyword
             if first:
                 chunk.meta.CopyFrom(encode_meta(meta))
                 first = False
@@ -231,7 +231,7 @@ async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGener
 
 
 def _read(stream: BinaryIO) -> bytes:
-    """One full piece, shorter at the end alone."""
+    """Reads a full chunk. Only the last chunk is shorter."""
     pieces, missing = [], defaults.RAFT_CHUNK_BYTES
     while missing and (piece := stream.read(missing)):
         pieces.append(piece)

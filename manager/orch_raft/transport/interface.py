@@ -1,4 +1,4 @@
-"""What the engine asks of a transport, and what a transport tells the engine."""
+"""The interface between the engine and a transport."""
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -8,43 +8,43 @@ from orch_raft.core.messages import Message
 from orch_raft.engine import Member
 from orch_raft.membership import SnapshotMeta
 
-#: Opens the newest snapshot, which stays on disk while the context lasts. May raise StorageError, OSError.
+#: Opens the latest snapshot and pins it until the context exits. May raise StorageError or OSError.
 SnapshotOpener = Callable[[], AbstractContextManager[tuple[SnapshotMeta, BinaryIO]]]
 
 
 class Receiver(Protocol):
-    """What a transport tells. To be called on the event loop."""
+    """The engine as seen by a transport. All methods must be called on the event loop."""
 
     def messages_arrived(self, messages: Sequence[Message]) -> None:
-        """Messages came in, from the member they name as their sender."""
+        """Delivers messages from an authenticated sender."""
         ...
 
     async def wait_for_room(self) -> None:
-        """Return once more messages may be handed in; until then none is to be read from peers."""
+        """Waits until more messages can be delivered. The transport must not read from peers in the meantime."""
         ...
 
     def unreachable(self, raft_id: int) -> None:
-        """Messages to a member were dropped."""
+        """Reports that messages to a member were dropped."""
         ...
 
     def snapshot_sent(self, raft_id: int, *, ok: bool) -> None:
-        """A snapshot arrived whole, or could not be sent."""
+        """Reports whether a snapshot was delivered."""
         ...
 
     def member(self, raft_id: int) -> Member | None:
-        """A present member of the cluster; None when it is unknown, or this member knows no cluster yet."""
+        """Returns the current member with this ID, or None if it is unknown."""
         ...
 
     def was_removed(self, raft_id: int) -> bool:
-        """Whether a member was removed, for good."""
+        """Returns whether a member was permanently removed."""
         ...
 
     async def receive_snapshot(self, message: Message, pieces: AsyncIterator[bytes]) -> None:
-        """Take a snapshot: `message` is of kind SNAPSHOT, `pieces` are its state.
+        """Receives a SNAPSHOT message and the chunks of its state.
 
         Raises:
-            SnapshotRefused: not now; the sender will try again.
-            Exception: whatever `pieces` raises; nothing is kept.
+            SnapshotRefused: The snapshot cannot be accepted now. The sender will retry.
+            Exception: Any error from `pieces`. The partial snapshot is discarded.
         """
         ...
 
@@ -52,26 +52,25 @@ class Receiver(Protocol):
 class Transport(Protocol):
     """Sends messages to members. All methods are called on the event loop.
 
-    Nothing in it waits, and everything in it is bounded: what cannot be sent is dropped and told as
-    `Receiver.unreachable`.
+    Sending never blocks, and all queues are bounded. Dropped messages are reported to `Receiver.unreachable`.
     """
 
     def start(self, raft_id: int, receiver: Receiver) -> None:
-        """Begin, on behalf of a member."""
+        """Starts the transport for the local member."""
         ...
 
     def set_members(self, members: Mapping[int, Member]) -> None:
-        """Who belongs to the cluster now, this member included."""
+        """Sets the current membership, including the local member."""
         ...
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send messages, each to the member it names. None is of kind SNAPSHOT."""
+        """Sends messages to their recipients. SNAPSHOT messages must use `send_snapshot`."""
         ...
 
     def send_snapshot(self, message: Message, open_snapshot: SnapshotOpener) -> None:
-        """Send the newest snapshot to the member that the message names; tells the receiver once what became of it."""
+        """Sends the latest snapshot and reports the outcome exactly once to `Receiver.snapshot_sent`."""
         ...
 
     async def close(self) -> None:
-        """Stop sending."""
+        """Stops sending."""
         ...

@@ -1,7 +1,6 @@
-"""The messages to one other member: a bounded queue, and the stream that empties it.
+"""The outgoing connection to one member: a bounded queue and the stream that drains it.
 
-A queue that is full, or a stream that breaks, loses messages; consensus sends anew what counts. So nothing is kept for
-a member that does not answer.
+Messages are dropped when the queue is full or the stream breaks. Raft retransmits what it needs.
 """
 
 import asyncio
@@ -20,40 +19,40 @@ from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.wire import Encoder
 
 _log = logs.get("raft")
-#: Data in one batch, below gRPC's bound on a message with room for one entry more.
+#: Maximum batch size. Leaves room for one more entry within gRPC's message size limit.
 _BATCH_BYTES = 1024 * 1024
 _BACKOFF_FIRST_S = 0.05
 _BACKOFF_LAST_S = 1.0
-#: Time a batch may wait for the peer to take it.
+#: How long to wait for the peer to accept a batch.
 _WRITE_TIMEOUT_S = 5.0
-#: What a message costs besides its entries.
+#: Estimated overhead per message.
 _MESSAGE_BYTES = 64
 _ENTRY_BYTES = 32
 
 
 class _StreamEnded(Exception):  # noqa: N818  # it says it all
-    """The peer, or the connection, ended the stream."""
+    """The peer closed the stream, or the connection failed."""
 
     def __init__(self, code: grpc.StatusCode) -> None:
         super().__init__(code.name)
         self._code = code
 
     def code(self) -> grpc.StatusCode:
-        """With which status."""
+        """Returns the stream's status code."""
         return self._code
 
 
 class Peer:
-    """One other member, at one address.
+    """The connection to another member at a fixed address.
 
     Args:
-        raft_id: who it is.
-        address: `host:port`.
-        open_channel: makes a channel to an address.
-        encoder: shared by all peers, so that entries are encoded once.
-        own_address: told to the peer.
-        unreachable: called when messages were dropped.
-        removed: called when the peer says that this member was removed.
+        raft_id: The peer's ID.
+        address: The peer's `host:port`.
+        open_channel: Opens a channel to an address.
+        encoder: Shared by all peers so that entries are encoded once.
+        own_address: The address to advertise to the peer.
+        unreachable: Called when messages were dropped.
+        removed: Called when the peer reports that this member was removed.
     """
 
     def __init__(
@@ -83,13 +82,13 @@ class Peer:
 
     @property
     def channel(self) -> grpc.aio.Channel:
-        """The channel to it, for calls of other kinds. Raises OrchError when there can be none."""
+        """The channel to the peer, opened on first use. Raises OrchError if it cannot be opened."""
         if self._channel is None:
             self._channel = self._open_channel(self.address)
         return self._channel
 
     def send(self, message: Message) -> bool:
-        """Queue a message; False when the queue is full."""
+        """Queues a message, or returns False if the queue is full."""
         queue = self._queue
         if queue and _replaces(message, queue[-1]):
             queue[-1] = message
@@ -104,20 +103,20 @@ class Peer:
         return True
 
     async def close(self) -> None:
-        """Drop what waits and end the stream."""
+        """Drops the queued messages and closes the stream."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         if self._channel is not None:
             await self._channel.close(None)
 
     async def _run(self) -> None:
-        """Keep a stream to the peer for as long as there is something to say; try again, ever more slowly."""
+        """Opens a stream whenever there are messages to send, retrying with exponential backoff."""
         while True:
             await self._wake.wait()
             try:
                 await self._stream()
             except Exception as error:
-                # Whatever it is (no certificate, nobody there, a defect), consensus goes on with the others.
+                # No failure of one peer may stop replication to the others.
                 code = error.code() if isinstance(error, _StreamEnded | grpc.aio.AioRpcError) else None
                 why = code.name if code is not None else str(error) or type(error).__name__
                 # An unreachable peer is reported once, not at every retry.
@@ -134,7 +133,7 @@ class Peer:
                 self._wake.set()
 
     async def _stream(self) -> None:
-        """Send what is queued until the stream breaks, which raises."""
+        """Sends queued messages, and raises an exception when the stream breaks."""
         call: Any = cast("Any", RaftStub(self.channel)).Stream()
         call.add_done_callback(lambda _call: self._wake.set())
         first = True
@@ -152,7 +151,7 @@ class Peer:
                     self._backoff_s = _BACKOFF_FIRST_S
                 if call.done():
                     raise _StreamEnded(await call.code())
-        except asyncio.InvalidStateError:  # it ended in the middle of a write
+        except asyncio.InvalidStateError:  # the stream closed during a write
             raise _StreamEnded(await call.code()) from None
         finally:
             call.cancel()
@@ -176,14 +175,14 @@ class Peer:
         self._unreachable(self.raft_id)
 
     async def _drop_channel(self) -> None:
-        """A new channel knows the address anew, and our present certificate."""
+        """Closes the channel so that the next one resolves the address again and uses the current certificate."""
         channel, self._channel = self._channel, None
         if channel is not None:
             await channel.close(None)
 
 
 def _replaces(new: Message, old: Message) -> bool:
-    """Whether a later answer says all that an earlier one does: what is stored is cumulative."""
+    """Returns whether `new` makes `old` redundant. Acknowledgements are cumulative."""
     return (
         new.kind is MessageKind.APPEND_ANSWER
         and old.kind is MessageKind.APPEND_ANSWER

@@ -18,44 +18,44 @@ _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000
 
 
 class MembershipCalls(Protocol):
-    """Who answers the calls about joining and leaving: the manager, which knows nodes and roles."""
+    """The membership RPCs. The manager implements them because they involve nodes and roles."""
 
     async def join(self, request: raft_pb2.RaftJoinRequest, context: Any) -> raft_pb2.RaftJoinResponse:
-        """Let a node become a member."""
+        """Adds a node to the Raft cluster."""
         ...
 
     async def leave(self, request: raft_pb2.RaftLeaveRequest, context: Any) -> raft_pb2.RaftLeaveResponse:
-        """Let a member leave."""
+        """Removes a member from the Raft cluster."""
         ...
 
     async def resolve_address(
         self, request: raft_pb2.RaftResolveAddressRequest, context: Any
     ) -> raft_pb2.RaftResolveAddressResponse:
-        """Say where a member is reached."""
+        """Returns the address of a member."""
         ...
 
 
 def peer_node_id(context: Any) -> str:
-    """The node id in the certificate of a call's peer: who is connected, whoever else the call may name.
+    """Returns the node ID in the certificate of the directly connected peer, ignoring any forwarded identity.
 
     Raises:
-        PermissionDenied: it is not a manager's.
+        PermissionDenied: The peer is not a manager.
     """
     certificates = context.auth_context().get("x509_pem_cert", ())
     caller = certificate_caller(certificates[0]) if certificates else None
     if caller is None or caller.kind is not CallerKind.MANAGER:
-        raise PermissionDenied("will not take messages of consensus", "the peer shows no manager's certificate")
+        raise PermissionDenied("cannot accept Raft messages", "the peer did not present a manager certificate")
     return caller.id
 
 
 class RaftService(RaftServicer):
-    """Serves `orch.v1.Raft`. Whoever calls must be a manager; the server's credentials and access table see to that.
+    """The `orch.v1.Raft` service. The server's credentials and access table restrict it to managers.
 
     Args:
-        receiver: the engine.
-        transport: learns from the first message of a stream where its sender is reached.
-        calls: answers join, leave and the rest.
-        caller_node_id: the node id in the certificate of a call's peer.
+        receiver: The engine.
+        transport: Receives the address that each peer advertises in its first batch.
+        calls: Handles the membership RPCs.
+        caller_node_id: Returns the node ID in the caller's certificate.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class RaftService(RaftServicer):
     async def Stream(  # noqa: N802  # the name is the contract's
         self, request_iterator: AsyncIterator[raft_pb2.RaftMessageBatch], context: Any
     ) -> AsyncIterator[raft_pb2.RaftStreamAck]:
-        """Messages of one peer, until it or this member ends."""
+        """Receives messages from one peer until either side closes the stream."""
         node_id = self._caller_node_id(context)
         checked: set[int] = set()
         receiver = self._receiver
@@ -82,7 +82,9 @@ class RaftService(RaftServicer):
             try:
                 messages = [decode(wire) for wire in batch.messages]
             except WireFormatError as error:
-                raise InvalidArgument("cannot read a message of consensus", str(error), "run one version") from error
+                raise InvalidArgument(
+                    "cannot decode a Raft message", str(error), "run the same version of orch on all managers"
+                ) from error
             for message in messages:
                 if message.sender not in checked:
                     self._check_sender(message.sender, node_id)
@@ -90,22 +92,22 @@ class RaftService(RaftServicer):
                     if batch.sender_address:
                         self._transport.heard_from(message.sender, batch.sender_address)
             if any(receiver.was_removed(sender) for sender in checked):
-                raise NotFound("cannot take messages of this member", "it was removed from the cluster")
+                raise NotFound("cannot accept messages from this member", "it was removed from the cluster")
             receiver.messages_arrived(messages)
             await receiver.wait_for_room()
-        acks: tuple[raft_pb2.RaftStreamAck, ...] = ()  # nothing is answered
+        acks: tuple[raft_pb2.RaftStreamAck, ...] = ()  # gRPC needs a generator, but no acks are sent
         for ack in acks:
             yield ack
 
     async def Snapshot(  # noqa: N802  # the name is the contract's
         self, request_iterator: AsyncIterator[raft_pb2.RaftSnapshotChunk], context: Any
     ) -> raft_pb2.RaftSnapshotAck:
-        """A snapshot of the leader."""
+        """Receives a snapshot from the leader."""
         chunks = request_iterator.__aiter__()
         async with asyncio.timeout(_CHUNK_TIMEOUT_S):
             first = await anext(chunks, None)
         if first is None or not first.HasField("meta"):
-            raise InvalidArgument("cannot take a snapshot", "its first piece does not say what it covers")
+            raise InvalidArgument("cannot accept the snapshot", "its first chunk has no metadata")
         sender: int = getattr(first, "from")
         self._check_sender(sender, self._caller_node_id(context))
         meta = decode_meta(first.meta)
@@ -113,49 +115,52 @@ class RaftService(RaftServicer):
         try:
             await self._receiver.receive_snapshot(message, _pieces(first, chunks))
         except SnapshotRefused as error:
-            raise Unavailable("cannot take a snapshot", str(error), "send it again later") from error
+            raise Unavailable("cannot accept the snapshot", str(error), "send it again later") from error
         return raft_pb2.RaftSnapshotAck(index=meta.index)
 
     async def Join(  # noqa: N802  # the name is the contract's
         self, request: raft_pb2.RaftJoinRequest, context: Any
     ) -> raft_pb2.RaftJoinResponse:
-        """See `MembershipCalls`."""
+        """Adds a node to the Raft cluster."""
         return await self._calls.join(request, context)
 
     async def Leave(  # noqa: N802  # the name is the contract's
         self, request: raft_pb2.RaftLeaveRequest, context: Any
     ) -> raft_pb2.RaftLeaveResponse:
-        """See `MembershipCalls`."""
+        """Removes a member from the Raft cluster."""
         return await self._calls.leave(request, context)
 
     async def ResolveAddress(  # noqa: N802  # the name is the contract's
         self, request: raft_pb2.RaftResolveAddressRequest, context: Any
     ) -> raft_pb2.RaftResolveAddressResponse:
-        """See `MembershipCalls`."""
+        """Returns the address of a member."""
         return await self._calls.resolve_address(request, context)
 
     def _check_sender(self, sender: int, node_id: str) -> None:
-        """Refuse a raft id that is another node's: a manager may speak for itself alone."""
+        """Rejects a Raft ID that was removed or belongs to a different node."""
         if self._receiver.was_removed(sender):
-            raise NotFound("cannot take messages of this member", "it was removed from the cluster")
+            raise NotFound("cannot accept messages from this member", "it was removed from the cluster")
         member = self._receiver.member(sender)
         if member is not None and member.node_id != node_id:
             raise PermissionDenied(
-                f"will not take messages of member {sender:x}", f"the certificate is node {node_id}'s, not its own"
+                f"cannot accept messages from member {sender:x}",
+                f"the certificate belongs to a different node ({node_id})",
             )
 
 
 async def _pieces(
     first: raft_pb2.RaftSnapshotChunk, chunks: AsyncIterator[raft_pb2.RaftSnapshotChunk]
 ) -> AsyncIterator[bytes]:
-    """The data of a snapshot; raises when a piece is missing, too large, or does not come in time."""
+    """Yields the snapshot data, and raises an error if a chunk is missing, too large or late."""
     chunk: raft_pb2.RaftSnapshotChunk | None = first
     offset = 0
     while True:
         if chunk is None:
-            raise FailedPrecondition("cannot take a snapshot", "it ended before its last piece", "send it again")
+            raise FailedPrecondition(
+                "cannot accept the snapshot", "the stream ended before the last chunk", "send it again"
+            )
         if chunk.offset != offset or len(chunk.data) > defaults.RAFT_CHUNK_BYTES:
-            raise InvalidArgument("cannot take a snapshot", f"its piece at byte {offset} is missing or too large")
+            raise InvalidArgument("cannot accept the snapshot", f"the chunk at byte {offset} is missing or too large")
         yield chunk.data
         offset += len(chunk.data)
         if chunk.last:

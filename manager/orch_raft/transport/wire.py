@@ -1,4 +1,4 @@
-"""Messages between members as they stand on the wire (`raft.proto`), and back."""
+"""Converts Raft messages to and from their wire format (`raft.proto`)."""
 
 from orch_proto import raft_pb2
 from orch_raft.core.messages import Message, MessageKind
@@ -7,18 +7,18 @@ from orch_raft.membership import Membership, SnapshotMeta
 
 
 class WireFormatError(ValueError):
-    """What a peer sent is no message, or one of a newer version."""
+    """A message is malformed or comes from a newer version."""
 
 
 class Encoder:
-    """Encodes messages. Entries that go to several members one after the other are encoded once."""
+    """Encodes messages, reusing the encoded entries when consecutive messages share them."""
 
     def __init__(self) -> None:
         self._entries: object = None
         self._encoded = b""
 
     def encode(self, message: Message) -> raft_pb2.RaftMessage:
-        """The form of a message on the wire."""
+        """Converts a message to its wire format."""
         wire = raft_pb2.RaftMessage(
             type=message.kind,  # type: ignore[arg-type]  # the numbers are the same
             to=message.to,
@@ -32,7 +32,7 @@ class Encoder:
             context=message.context,
             leadership_transfer=message.transfer,
         )
-        setattr(wire, "from", message.sender)  # a keyword
+        setattr(wire, "from", message.sender)  # `from` is a Python keyword
         if message.entries:
             if message.entries is not self._entries:
                 self._entries = message.entries
@@ -44,10 +44,10 @@ class Encoder:
 
 
 def decode(wire: raft_pb2.RaftMessage) -> Message:
-    """The message that stands on the wire.
+    """Converts a message from its wire format.
 
     Raises:
-        WireFormatError: it is none.
+        WireFormatError: The message is invalid.
     """
     entries: tuple[Entry, ...] = ()
     try:
@@ -74,7 +74,7 @@ def decode(wire: raft_pb2.RaftMessage) -> Message:
 
 
 def encode_meta(meta: SnapshotMeta) -> raft_pb2.RaftSnapshotMeta:
-    """What a snapshot covers, on the wire."""
+    """Converts snapshot metadata to its wire format."""
     return raft_pb2.RaftSnapshotMeta(
         index=meta.index,
         term=meta.term,
@@ -83,5 +83,5 @@ def encode_meta(meta: SnapshotMeta) -> raft_pb2.RaftSnapshotMeta:
 
 
 def decode_meta(wire: raft_pb2.RaftSnapshotMeta) -> SnapshotMeta:
-    """What a snapshot on the wire covers."""
+    """Converts snapshot metadata from its wire format."""
     return SnapshotMeta(wire.index, wire.term, Membership.from_bytes(wire.membership.SerializeToString()))
