@@ -147,7 +147,10 @@ class StateMachine(Protocol):
         ...
 
     def restore(self, stream: BinaryIO) -> SnapshotInstaller:
-        """Read a snapshot, in a worker thread, without touching the live state; return what installs it."""
+        """Reads a snapshot in a worker thread and returns a function that installs it.
+
+        It must not touch the live state.
+        """
         ...
 
 

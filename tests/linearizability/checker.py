@@ -1,7 +1,7 @@
-"""Whether a history is linearizable: whether one order of its operations, in keeping with time, obeys the model.
+"""Checks whether a history is linearizable: whether some order consistent with real time satisfies the model.
 
-The search is that of Wing and Gong (1993) with the memory of Lowe (2017): a set of operations done that led to a state
-once is not tried again. Deciding it is NP-complete, so the search has a bound, and says when it met it.
+The search is Wing and Gong's (1993) with Lowe's memoisation (2017). The problem is NP-complete, so the search has a
+limit and reports when it reaches it.
 """
 
 from __future__ import annotations
@@ -16,36 +16,35 @@ from linearizability.models import Model
 
 S = TypeVar("S", bound=Hashable)
 
-#: Configurations (operations done, state) that one search may look at; it keeps them, about 300 bytes each.
+#: Maximum configurations (linearized operations, state) per search. Each takes about 300 bytes.
 MAX_CONFIGURATIONS = 1_000_000
 
 
 class Verdict(Enum):
-    """What a search found."""
+    """The outcome of a search."""
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
-    #: The bound was met first.
+    #: The search reached its limit.
     UNDECIDED = "undecided"
 
 
 @dataclass(frozen=True)
 class Finding(Generic[S]):
-    """The end of a search."""
+    """The result of a search."""
 
-    #: The answer.
     verdict: Verdict
-    #: Operations in an order that obeys the model: all of them, or as many as were ever reached.
+    #: A valid order of all operations, or the longest valid prefix found.
     order: list[Operation]
-    #: After ``order``.
+    #: The state after ``order``.
     state: S
-    #: How many were looked at.
+    #: Number of configurations visited.
     configurations: int
 
 
 @dataclass
 class _Frame(Generic[S]):
-    """A place in the search: what was done to get here, and what may be tried next."""
+    """A frame of the search stack: a state and the operations left to try from it."""
 
     state: S
     candidates: Iterator[int]
@@ -54,18 +53,18 @@ class _Frame(Generic[S]):
 
 @dataclass
 class Search(Generic[S]):
-    """One search through a history.
+    """A search for a linearization.
 
     Args:
-        model: the rules.
-        operations: the history, in any order.
-        max_configurations: the bound.
+        model: The sequential specification.
+        operations: The history, in any order.
+        max_configurations: The search limit.
     """
 
     model: Model[S]
     operations: Sequence[Operation]
     max_configurations: int = MAX_CONFIGURATIONS
-    #: Operations that must take effect, then those that may, each in the order in which they were asked.
+    #: Required operations followed by optional ones, each group in invocation order.
     _sorted: list[Operation] = field(init=False)
     _latest_ns: list[int] = field(init=False)
     _required: int = field(init=False)
@@ -79,18 +78,18 @@ class Search(Generic[S]):
         self._sorted = [one for one, _ in ranked]
         self._latest_ns = [latest for _, latest in ranked]
         self._required = sum(1 for latest in self._latest_ns if latest != NEVER_NS)
-        # A list linked both ways of the required operations not done yet; its ends are joined at the place beyond.
+        # A circular doubly linked list of the remaining required operations. The last slot is the sentinel.
         self._next = [(number + 1) % (self._required + 1) for number in range(self._required + 1)]
         self._previous = [(number - 1) % (self._required + 1) for number in range(self._required + 1)]
 
     def run(self, initial: S | None = None) -> Finding[S]:
-        """Looks for one order; deterministic."""
+        """Searches deterministically for one valid order."""
         for finding in self._search(self.model.initial() if initial is None else initial):
             return finding
         raise AssertionError("a search ends with a finding")
 
     def final_states(self, initial: S | None = None) -> set[S] | None:
-        """Every state that a history without unknown outcomes may end in; None when the bound was met."""
+        """Returns all possible final states of a complete history, or None if the limit was reached."""
         if self._required != len(self._sorted):
             raise ValueError("an operation of unknown outcome may take effect after the history's end")
         states = set()
@@ -102,7 +101,7 @@ class Search(Generic[S]):
         return states
 
     def _search(self, initial: S) -> Iterator[Finding[S]]:
-        """Yields each way to the end, and last how the search ended, unless a way was found."""
+        """Yields each valid order, or the reason why none was found."""
         end = self._required
         done, longest = 0, 0
         seen: set[tuple[int, int, S]] = set()
@@ -126,7 +125,7 @@ class Search(Generic[S]):
             if state is None:
                 continue
             now_done = done | 1 << chosen
-            # All before the first that is not done are: leaving them out keeps the numbers small.
+            # All operations before `first` are done. Shifting them out keeps the bit set small.
             first = self._next[end] if self._next[end] != chosen else self._next[chosen]
             configuration = (first, now_done >> first, state)
             if configuration in seen:
@@ -143,9 +142,9 @@ class Search(Generic[S]):
             yield Finding(Verdict.NOT_LINEARIZABLE, best, best_state, len(seen))
 
     def _candidates(self, done: int) -> Iterator[int]:
-        """What may come next: whatever was asked before the first answer among all that is left.
+        """Returns the operations invoked before the earliest remaining response.
 
-        Computed at once, as the list changes below this frame.
+        The result is computed eagerly because deeper frames modify the list.
         """
         first_answer_ns = NEVER_NS
         found = []
@@ -155,7 +154,7 @@ class Search(Generic[S]):
             first_answer_ns = min(first_answer_ns, self._latest_ns[number])
             number = self._next[number]
         found = [number for number in found if self._sorted[number].invoked_ns <= first_answer_ns]
-        # What need not take effect comes last: mostly it did not.
+        # Try optional operations last, since they usually did not take effect.
         for number in range(self._required, len(self._sorted)):
             if self._sorted[number].invoked_ns > first_answer_ns:
                 break
@@ -164,7 +163,7 @@ class Search(Generic[S]):
         return iter(found)
 
     def _go_back(self, frames: list[_Frame[S]], done: int) -> int:
-        """Leaves a frame and undoes what led to it; what is done then."""
+        """Pops a frame, undoes its operation and returns the updated bit set."""
         frames.pop()
         if not frames:
             return 0
@@ -186,5 +185,5 @@ class Search(Generic[S]):
 
 
 def check(model: Model[S], operations: Sequence[Operation], *, initial: S | None = None) -> Finding[S]:
-    """Looks for an order of the operations on one object; see `Search`."""
+    """Searches for a linearization of the operations on one object."""
     return Search(model, operations).run(initial)

@@ -1,4 +1,4 @@
-"""Checks a whole history and says, for people, the smallest part of it that no order explains."""
+"""Checks a history and reports a small, readable counterexample if it is not linearizable."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from linearizability.models import Model
 
 S = TypeVar("S", bound=Hashable)
 
-#: Bound of each search while a counter-example is made smaller: this is for reading, and may stay a little too long.
+#: Search limit while shrinking. Reaching it only makes the counterexample longer.
 _SHRINK_CONFIGURATIONS = 20_000
-#: Searches for one counter-example.
+#: Maximum number of searches per counterexample.
 _SHRINK_SEARCHES = 2_000
 _SHOWN_OPERATIONS = 24
 
 
 class NotLinearizable(AssertionError):  # noqa: N818 - says it all
-    """Raised when no order of the operations on an object obeys its model, or when none was found within the bound."""
+    """The operations on an object have no valid order, or none was found within the limit."""
 
 
 def assert_linearizable(model: Model[S], operations: Sequence[Operation]) -> int:
     """Checks each key of a history.
 
     Args:
-        model: the rules of one key.
-        operations: the history.
+        model: The specification of one key.
+        operations: The history.
 
     Returns:
-        How many configurations were looked at.
+        The number of configurations visited.
 
     Raises:
-        NotLinearizable: with a small counter-example in words.
+        NotLinearizable: The check failed. The message contains a counterexample.
     """
     total = 0
     for key, part in by_key(operations).items():
@@ -50,7 +50,7 @@ def assert_linearizable(model: Model[S], operations: Sequence[Operation]) -> int
 
 
 def counter_example(model: Model[S], operations: Sequence[Operation]) -> str:
-    """The words for one key's history that is not linearizable."""
+    """Describes why one key's history is not linearizable."""
     failing = _shortest_prefix(model, operations)
     before, failing = _from_last_rest(model, failing)
     failing = _without_needless(model, failing, before)
@@ -69,7 +69,7 @@ def counter_example(model: Model[S], operations: Sequence[Operation]) -> str:
 
 
 def _how_far(model: Model[S], failing: Sequence[Operation], deepest: Finding[S], start_ns: int) -> list[str]:
-    """The longest order that the rules allow, and what could not follow."""
+    """Describes the longest valid order and the operations that cannot follow it."""
     done = {id(one) for one in deepest.order}
     left = [one for one in failing if id(one) not in done and one.answered_ns != NEVER_NS]
     return [
@@ -85,7 +85,7 @@ def _fails(model: Model[S], operations: Sequence[Operation], initial: S) -> bool
 
 
 def _shortest_prefix(model: Model[S], operations: Sequence[Operation]) -> list[Operation]:
-    """The history up to the answer that made it impossible; halving finds it, as each prefix of a good one is good."""
+    """Returns the shortest failing prefix. Bisection works because linearizability is prefix-closed."""
     answers = sorted({one.answered_ns for one in operations if one.answered_ns != NEVER_NS})
     low, high = 0, len(answers) - 1
     while low < high:
@@ -99,10 +99,10 @@ def _shortest_prefix(model: Model[S], operations: Sequence[Operation]) -> list[O
 
 
 def _from_last_rest(model: Model[S], operations: Sequence[Operation]) -> tuple[set[S], list[Operation]]:
-    """The history from the last moment at which nothing was under way, and the states that were possible then."""
+    """Returns the possible states at the last quiescent point and the operations after it."""
     bounded = model.bounded(operations)
     events = sorted([(one.invoked_ns, 1) for one, _ in bounded] + [(latest_ns, -1) for _, latest_ns in bounded])
-    # An answer and a question of the same moment overlap.
+    # A response and an invocation with the same timestamp overlap.
     events.sort(key=lambda event: (event[0], -event[1]))
     under_way, rests = 0, []
     for at_ns, change in events:
@@ -121,9 +121,9 @@ def _from_last_rest(model: Model[S], operations: Sequence[Operation]) -> tuple[s
 
 
 def _without_needless(model: Model[S], operations: Sequence[Operation], before: set[S]) -> list[Operation]:
-    """Leaves out reads and refusals, one at a time, while no order explains the rest.
+    """Drops reads and rejected operations as long as the history still fails.
 
-    Writes stay: without them what others read would be a riddle of its own.
+    Writes are kept so that every value read has a visible source.
     """
     kept = sorted(operations, key=lambda one: one.invoked_ns)
     searches = 0

@@ -1,4 +1,4 @@
-"""What clients saw: operations with the times at which they were asked and answered, on one clock."""
+"""Client operations with their invocation and response times, on a shared clock."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from pathlib import Path
 
-#: The time of an answer that never came: the operation may take effect at any moment after it was asked, or never.
+#: Response time of an operation without a response. It may take effect at any time after invocation, or never.
 NEVER_NS = 1 << 62
 
 
 class Action(StrEnum):
-    """What was asked for; the models say what it means."""
+    """The type of an operation. The models define its meaning."""
 
     CREATE = "create"
     READ = "read"
@@ -26,10 +26,10 @@ class Action(StrEnum):
 
 
 class Outcome(StrEnum):
-    """What a client was told."""
+    """The response that a client received."""
 
     DONE = "done"
-    #: Nothing was changed, for a reason that says something of the state.
+    #: Rejections, which change nothing but reveal something about the state.
     EXISTS = "exists"
     MISSING = "missing"
     OUT_OF_DATE = "out of date"
@@ -39,27 +39,25 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True)
 class Operation:
-    """One call of one client."""
+    """One call by one client."""
 
-    #: Who asked, for people.
+    #: Name of the client, for display.
     client: str
-    #: What was asked for.
     action: Action
-    #: Of which object; what has different keys is independent. Empty for sets.
+    #: The object. Different keys are independent. Empty for sets.
     key: str
-    #: When it was asked.
+    #: Time of the invocation.
     invoked_ns: int
-    #: When the answer came; NEVER_NS for an unknown outcome.
+    #: Time of the response, or NEVER_NS if the outcome is unknown.
     answered_ns: int
-    #: The answer.
     outcome: Outcome = Outcome.DONE
-    #: Written or read; for sets the element added.
+    #: The value written or read, or the element added to a set.
     value: str = ""
-    #: The version that a write was based on; 0: whatever it is.
+    #: The version that a write expects, or 0 for an unconditional write.
     base: int = 0
-    #: The version that was made or read; 0: none was told.
+    #: The version written or read, or 0 if unknown.
     version: int = 0
-    #: What a list held.
+    #: The result of a list operation.
     elements: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
@@ -70,12 +68,12 @@ class Operation:
 
     @property
     def observes_only(self) -> bool:
-        """Whether it leaves the state as it is."""
+        """Whether the operation leaves the state unchanged."""
         refused = self.outcome in {Outcome.EXISTS, Outcome.MISSING, Outcome.OUT_OF_DATE}
         return refused or self.action in {Action.READ, Action.LIST}
 
     def told(self, start_ns: int) -> str:
-        """One line for people, with times in milliseconds since ``start_ns``."""
+        """Formats the operation as one line, with times in milliseconds since ``start_ns``."""
         begun_ms = (self.invoked_ns - start_ns) / 1e6
         ended = "   never" if self.answered_ns == NEVER_NS else f"{(self.answered_ns - start_ns) / 1e6:8.3f}"
         return f"{begun_ms:8.3f} to {ended} ms  {self.client:8} {self._asked():34} -> {self._answered()}"
@@ -102,34 +100,34 @@ class Operation:
 
 
 class History:
-    """Records operations as clients end them.
+    """Records operations as they complete.
 
     Args:
-        now_ns: the clock, one for all clients.
-        limit: operations that are kept; the recorder refuses more, so that memory is bounded.
+        now_ns: The clock shared by all clients.
+        limit: The maximum number of operations.
     """
 
     def __init__(self, now_ns: Callable[[], int] = time.monotonic_ns, limit: int = 200_000) -> None:
         self.now_ns = now_ns
         self._limit = limit
         self.operations: list[Operation] = []
-        #: What was certainly not done, and says nothing of the state: how often, by reason.
+        #: Counts, by reason, of calls that definitely failed and reveal nothing about the state.
         self.refused: dict[str, int] = {}
 
     def add(self, operation: Operation) -> None:
-        """Keeps an operation.
+        """Records an operation.
 
         Raises:
-            OverflowError: the history is full.
+            OverflowError: The history is full.
         """
         if len(self.operations) >= self._limit:
             raise OverflowError(f"a history holds at most {self._limit} operations: make the run shorter")
         if operation.outcome is Outcome.UNKNOWN and operation.observes_only:
-            return  # a read that was not answered says nothing
+            return  # a read without a response carries no information
         self.operations.append(operation)
 
     def refuse(self, reason: str) -> None:
-        """Counts a call that was not done."""
+        """Counts a call that definitely failed."""
         self.refused[reason] = self.refused.get(reason, 0) + 1
 
     def save(self, file: Path) -> None:
@@ -139,7 +137,7 @@ class History:
                 out.write(json.dumps({**asdict(one), "elements": sorted(one.elements)}) + "\n")
 
     def summary(self) -> str:
-        """How many operations had which outcome."""
+        """Returns the number of operations per action and outcome."""
         counts: dict[str, int] = {}
         for one in self.operations:
             name = f"{one.action} {one.outcome}"
@@ -164,7 +162,7 @@ def load(file: Path) -> list[Operation]:
 
 
 def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """The operations on each key: a history is linearizable if each of these is (Herlihy and Wing, 1990, locality)."""
+    """Groups operations by key. Each key can be checked separately (Herlihy and Wing, 1990, locality)."""
     parts: dict[str, list[Operation]] = {}
     for one in operations:
         parts.setdefault(one.key, []).append(one)
@@ -172,7 +170,7 @@ def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
 
 
 def cut(operations: Iterable[Operation], at_ns: int) -> list[Operation]:
-    """The history as it stood at one moment: what was not answered by then had an unknown outcome."""
+    """Returns the history as of `at_ns`. Writes pending at that time get an unknown outcome."""
     kept = []
     for one in operations:
         if one.answered_ns <= at_ns:
@@ -185,7 +183,7 @@ def cut(operations: Iterable[Operation], at_ns: int) -> list[Operation]:
 
 @contextmanager
 def saved_on_failure(history: History, file: Path) -> Iterator[None]:
-    """Keeps the history of a test that failed, and says where."""
+    """Saves the history if the block fails, and adds its path to the error."""
     try:
         yield
     except BaseException as error:

@@ -1,4 +1,4 @@
-"""What a sequential object does: the rules that a history is checked against."""
+"""The sequential specifications that histories are checked against."""
 
 from __future__ import annotations
 
@@ -18,52 +18,52 @@ class Model(Protocol[S]):
     """A sequential object with states of type S."""
 
     def initial(self) -> S:
-        """The state before the first operation."""
+        """Returns the initial state."""
         ...
 
     def step(self, state: S, operation: Operation) -> S | None:
-        """The state after an operation, or None if it cannot have had its outcome in this state.
+        """Returns the state after an operation, or None if its outcome is impossible in this state.
 
-        An operation of unknown outcome is judged by what it would do if it took effect.
+        An operation with an unknown outcome is treated as if it took effect.
         """
         ...
 
     def bounded(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
-        """Each operation with the time by which it took effect at the latest: when it was answered, or others saw it.
+        """Pairs each operation with the latest time at which it can have taken effect.
 
-        NEVER_NS for what need not have taken effect; left out is what makes no difference whether it did.
+        The time is NEVER_NS for optional operations. Operations that cannot affect the result are omitted.
         """
         ...
 
     def told(self, state: S) -> str:
-        """A state, for people."""
+        """Formats a state for display."""
         ...
 
 
 @dataclass(frozen=True)
 class RegisterState:
-    """An object with a version, or none."""
+    """A versioned object that may be absent."""
 
-    #: What it holds; None while there is no object.
+    #: The value, or None if the object does not exist.
     value: str | None = None
-    #: Of the object; 0 while nobody was told it.
+    #: The version, or 0 if no client has observed it.
     version: int = 0
-    #: The version is higher than this one; versions never fall, over removals as well.
+    #: An exclusive lower bound on the version. Versions increase even across removals.
     above: int = 0
 
 
 class Register:
-    """An object that is created, read, changed and removed; changes may name the version that they are based on.
+    """An object that supports create, read, remove and optionally conditional writes.
 
-    Values are written once each. A write whose outcome was unknown makes a version that nobody knows, until it is read.
+    Every written value is unique. After a write with an unknown outcome, the version is unknown until it is read.
     """
 
     def initial(self) -> RegisterState:
-        """There is no object."""
+        """Returns the state without an object."""
         return RegisterState()
 
     def step(self, state: RegisterState, operation: Operation) -> RegisterState | None:  # noqa: PLR0911 - one a rule
-        """See `Model.step`."""
+        """Returns the state after an operation, or None if its outcome is impossible."""
         if operation.outcome is Outcome.MISSING:
             return state if state.value is None else None
         if operation.action is Action.CREATE:
@@ -99,7 +99,7 @@ class Register:
         return RegisterState(operation.value, operation.version, above)
 
     def bounded(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
-        """A write whose value was read took effect before that read was answered."""
+        """Returns the deadlines. A write must take effect before any read of its value returns."""
         seen: dict[str, int] = {}
         for one in operations:
             if one.action is Action.READ and one.outcome is Outcome.DONE:
@@ -115,7 +115,7 @@ class Register:
         ]
 
     def told(self, state: RegisterState) -> str:
-        """See `Model.told`."""
+        """Formats the value and its version."""
         if state.value is None:
             return "no object"
         return f"{state.value} at " + (
@@ -124,14 +124,14 @@ class Register:
 
 
 class GrowingSet:
-    """A set to which unique elements are added; a list shows all of it."""
+    """A grow-only set that supports adding unique elements and listing all of them."""
 
     def initial(self) -> frozenset[str]:
-        """The empty set."""
+        """Returns the empty set."""
         return frozenset()
 
     def step(self, state: frozenset[str], operation: Operation) -> frozenset[str] | None:
-        """See `Model.step`."""
+        """Returns the set after an operation, or None if its outcome is impossible."""
         if operation.action is Action.LIST:
             return state if state == operation.elements else None
         if operation.action is not Action.ADD:
@@ -141,7 +141,7 @@ class GrowingSet:
         return None if operation.value in state else state | {operation.value}
 
     def bounded(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
-        """An element that was listed had been added before that was answered; what nobody met may be left out."""
+        """Returns the deadlines. An addition precedes its first observation; unknown, unseen ones are omitted."""
         seen: dict[str, int] = {}
         for one in operations:
             met = one.elements if one.action is Action.LIST else {one.value} if one.outcome is Outcome.EXISTS else ()
@@ -154,5 +154,5 @@ class GrowingSet:
         ]
 
     def told(self, state: frozenset[str]) -> str:
-        """See `Model.told`."""
+        """Formats the elements."""
         return f"{len(state)} elements: {', '.join(sorted(state))}"

@@ -1,4 +1,4 @@
-"""Makes a copy of the consensus package with a bug in it, and runs tests against that."""
+"""Injects a bug into a copy of `orch_raft` and runs tests against the copy."""
 
 import os
 import re
@@ -17,14 +17,14 @@ _PACKAGE = Path(orch_raft.__path__[0])
 
 
 class PatchError(Exception):
-    """A variant does not fit the source any more."""
+    """A variant no longer matches the source."""
 
 
 def patched_source(variant: Variant) -> dict[str, str]:
-    """The files of a variant by their path in the package.
+    """Returns the patched files, keyed by their path in the package.
 
     Raises:
-        PatchError: a fragment does not occur in its file exactly once.
+        PatchError: A fragment does not occur exactly once in its file.
     """
     files: dict[str, str] = {}
     for edit in variant.edits:
@@ -36,10 +36,10 @@ def patched_source(variant: Variant) -> dict[str, str]:
 
 
 def first_failure(variant: Variant, folder: Path, tests: list[str], *, timeout_s: float) -> str | None:
-    """Run tests against a variant; the first one that fails, None when all pass.
+    """Runs tests against a variant and returns the first failing test, or None if all pass.
 
     Raises:
-        PatchError: the variant does not fit, or the tests could not be run.
+        PatchError: The variant does not apply, or the tests could not be run.
     """
     copy = folder / "orch_raft"
     shutil.copytree(_PACKAGE, copy, ignore=shutil.ignore_patterns("__pycache__"))

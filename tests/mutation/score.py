@@ -1,4 +1,4 @@
-"""Prints which test catches which variant: `python tests/mutation/score.py [--simulation]`, run from the top."""
+"""Prints which test catches each variant. Usage: `python tests/mutation/score.py [--simulation]`."""
 
 import sys
 import tempfile
@@ -11,7 +11,7 @@ from mutation.variants import ALL
 
 
 def main() -> None:
-    """Print a table in markdown."""
+    """Prints a Markdown table."""
     with_simulation = "--simulation" in sys.argv[1:]
     print("| variant | rule | simulation |\n| --- | --- | --- |")
     for number, variant in enumerate(ALL, start=1):

@@ -1,4 +1,4 @@
-"""The tests of the consensus core would notice if it were wrong: known bugs, put into a copy of it, are caught."""
+"""Mutation tests: the tests of the Raft core catch known bugs injected into a copy of it."""
 
 from pathlib import Path
 
@@ -11,25 +11,25 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("variant", ALL, ids=lambda variant: variant.name)
-def test_the_variant_still_fits_the_source(variant: Variant) -> None:
-    """Each variant changes the source as it stands, and what comes out is Python."""
+def test_variant_applies(variant: Variant) -> None:
+    """Each variant applies to the current source and produces valid Python."""
     for name, text in patched_source(variant).items():
         compile(text, name, "exec")
 
 
-def test_there_are_as_many_as_promised() -> None:
-    """All 26 known bugs are there."""
+def test_all_known_bugs_are_listed() -> None:
+    """All 26 known bugs have a variant."""
     assert len(NAMED) == 26
 
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("variant", ALL, ids=lambda variant: variant.name)
-def test_a_rule_catches_the_variant(variant: Variant, tmp_path: Path) -> None:
-    """Some test of a rule fails with the bug in place; golden text and simulation are not needed for it."""
+def test_rule_tests_catch_variant(variant: Variant, tmp_path: Path) -> None:
+    """The rule tests catch each bug without help from the scenarios or the simulation."""
     assert first_failure(variant, tmp_path, RULES, timeout_s=120) is not None
 
 
 @pytest.mark.timeout(180)
-def test_the_core_as_it_is_passes_in_the_copy(tmp_path: Path) -> None:
-    """Without a bug nothing fails there, so that a failure is the bug's."""
+def test_unmodified_copy_passes(tmp_path: Path) -> None:
+    """An unmodified copy passes, so any failure is caused by the injected bug."""
     assert first_failure(Variant("as it is", ()), tmp_path, RULES, timeout_s=120) is None

@@ -1,6 +1,6 @@
-"""Broken variants of the consensus core: known bugs of Raft implementations, each as a change of its source.
+"""Known Raft bugs, each expressed as a patch to the source of the core.
 
-The first 26 are those that the design's research injected into a prototype; the others came with this implementation.
+The first 26 were collected from other implementations. The rest are specific to this one.
 """
 
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """A fragment of a file of `orch_raft` that occurs in it once, and what stands there in the variant."""
+    """A replacement for a fragment that occurs exactly once in a file of `orch_raft`."""
 
     file: str
     old: str

@@ -1,4 +1,4 @@
-"""A world of managers: virtual time, a network that loses, doubles, delays and cuts, and clients."""
+"""A simulated cluster with virtual time, clients and a network that drops, duplicates, delays and partitions."""
 
 import heapq
 import itertools
@@ -22,7 +22,7 @@ FOUNDING = 1
 
 
 class SimulatedManagers:
-    """One run. Everything follows from the seed."""
+    """One simulation run, fully determined by its seed."""
 
     def __init__(self, seed: int, mix: FaultMix | None = None) -> None:
         self.rng = random.Random(seed)
@@ -33,7 +33,7 @@ class SimulatedManagers:
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._names = itertools.count(1)
-        #: Pairs (from, to) that do not hear each other.
+        #: Blocked links as (sender, receiver) pairs.
         self._cut: set[tuple[int, int]] = set()
         self.disks: dict[int, Disk] = {}
         self.members: dict[int, Member] = {}
@@ -51,11 +51,11 @@ class SimulatedManagers:
     # ---- time ------------------------------------------------------------------------------------
 
     def later(self, delay: int, action: Callable[[], None]) -> None:
-        """Do something after a while."""
+        """Schedules an action."""
         heapq.heappush(self._events, (self.now + delay, next(self._order), action))
 
     def run(self, ticks: int) -> None:
-        """Let time pass."""
+        """Advances virtual time."""
         end = self.now + ticks * TICK
         while self._events and self._events[0][0] <= end:
             self.now, _, action = heapq.heappop(self._events)
@@ -63,7 +63,7 @@ class SimulatedManagers:
         self.now = end
 
     def _within(self, member: Member, action: Callable[[], None]) -> None:
-        """Do something in a member's process, which may end by it."""
+        """Runs an action on a member and handles a resulting crash or removal."""
         if member.dead:
             return
         try:
@@ -99,7 +99,7 @@ class SimulatedManagers:
         self.later(period, tick)
 
     def crash(self, raft_id: int) -> None:
-        """End a process; what it did not sync may be lost. It comes back after a while."""
+        """Crashes a member, possibly losing unsynced writes, and schedules its restart."""
         member = self.members.pop(raft_id, None)
         if member is None:
             return
@@ -109,24 +109,24 @@ class SimulatedManagers:
         self.later(self.rng.randint(1, 20 * TICK), lambda: self._start(raft_id))
 
     def _remove(self, member: Member) -> None:
-        """A removed manager ends itself and never comes back."""
+        """Shuts a removed member down permanently."""
         member.dead = True
         self.members.pop(member.raft_id, None)
         self.disks.pop(member.raft_id, None)
 
     def leaders(self) -> list[Member]:
-        """Those who believe that they lead."""
+        """Returns the members that believe they are the leader."""
         return [member for member in self.members.values() if member.node.role is Role.LEADER]
 
-    # ---- what members need -----------------------------------------------------------------------
+    # ---- the World protocol ----------------------------------------------------------------------
 
     def sync_later(self, member: Member) -> None:
-        """See `World`."""
+        """Completes a member's sync after a random delay."""
         longest = 2 if self.calm else self.mix.longest_sync
         self.later(self.rng.randint(1, longest), lambda: self._within(member, member.sync_done))
 
     def apply_later(self, member: Member) -> None:
-        """See `World`."""
+        """Applies a member's committed entries after a random delay."""
 
         def apply() -> None:
             member.apply_some()
@@ -135,7 +135,7 @@ class SimulatedManagers:
         self.later(self.rng.randint(1, 3 * TICK), lambda: self._within(member, apply))
 
     def send(self, message: Message) -> None:
-        """See `World`."""
+        """Sends a message, which may be dropped or duplicated."""
         self.messages += 1
         lost = (message.sender, message.to) in self._cut
         if not self.calm:
@@ -158,7 +158,7 @@ class SimulatedManagers:
         self.later(1, report)
 
     def _send_snapshot(self, message: Message, *, lost: bool) -> None:
-        """Send the newest snapshot of the sender, which may be newer than the one the core asked for."""
+        """Sends the sender's latest snapshot, which may be newer than the one that the core requested."""
         sender = self.members.get(message.sender)
         if sender is None:
             return
@@ -183,10 +183,10 @@ class SimulatedManagers:
 
         self.later(self.rng.randint(1, longest), deliver)
 
-    # ---- what goes on ----------------------------------------------------------------------------
+    # ---- workload and faults ---------------------------------------------------------------------
 
     def live(self, ticks: int) -> None:
-        """Let clients work and faults happen."""
+        """Runs the client workload while injecting faults."""
         for _ in range(ticks):
             self.run(1)
             self._harm()
@@ -237,7 +237,7 @@ class SimulatedManagers:
             self._within(reader, reader.turn)
 
     def propose(self, leader: Member) -> None:
-        """Write a few things at once."""
+        """Proposes a small batch of commands."""
         data = [b"%d" % next(self._names) for _ in range(self.rng.choice((1, 1, 3, 8)))]
         proposed = leader.node.propose(data)
         if isinstance(proposed, Proposed):
@@ -261,10 +261,10 @@ class SimulatedManagers:
                 self.disks[member.raft_id] = Disk(rng, Image())
                 self._start(member.raft_id)
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- recovery --------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """End all faults, start everyone, and demand progress: a leader, a write, and the same state everywhere."""
+        """Stops all faults, restarts all members and checks that a write commits and they converge."""
         self.calm = True
         self.mix = replace(self.mix, crash_at_send=0, crash_at_sync=0, failed_sync=0, slow_apply=0, drop=0, duplicate=0)
         self._cut.clear()
@@ -293,7 +293,7 @@ class SimulatedManagers:
         return all(member is not None and member.applied == leader.node.last_index for member in members)
 
     def describe(self) -> str:
-        """Where everyone stands."""
+        """Returns a summary of every member's state."""
         return "; ".join(
             f"{each.raft_id} {each.node.role.value} term={each.node.term} last={each.node.last_index} "
             f"commit={each.node.commit_index} applied={each.applied}"
@@ -302,10 +302,10 @@ class SimulatedManagers:
 
 
 def run_seed(seed: int, ticks: int = 150) -> SimulatedManagers:
-    """One whole run: faults, then healing.
+    """Runs one simulation with faults and then heals the cluster.
 
     Raises:
-        BrokenPromiseError: an invariant does not hold.
+        BrokenPromiseError: An invariant was violated.
     """
     world = SimulatedManagers(seed)
     world.live(ticks)

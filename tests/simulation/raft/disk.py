@@ -1,4 +1,4 @@
-"""A model of what the log on disk promises: batches become durable in order, a crash keeps a prefix of the rest."""
+"""A model of the durable log: batches become durable in order, and a crash keeps a prefix of the unsynced ones."""
 
 import random
 from collections.abc import Sequence
@@ -11,23 +11,23 @@ from orch_raft.membership import SnapshotMeta
 
 @dataclass(slots=True)
 class Image:
-    """What stands on a disk."""
+    """The contents of a disk."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta = NO_SNAPSHOT
     entries: list[Entry] = field(default_factory=list)
 
     def copy(self) -> "Image":
-        """Another one that may go its own way."""
+        """Returns an independent copy."""
         return Image(self.hard_state, self.snapshot, list(self.entries))
 
     def install(self, meta: SnapshotMeta) -> None:
-        """Put a received snapshot in the place of everything."""
+        """Replaces the log with a received snapshot."""
         self.snapshot = meta
         self.entries = []
 
     def place(self, entry: Entry) -> None:
-        """Write an entry; one at an index that is there replaces that one and all after it."""
+        """Appends an entry, replacing any entries at or after its index."""
         if self.entries and entry.index <= self.entries[-1].index:
             del self.entries[max(0, entry.index - self.entries[0].index) :]
         elif self.entries:
@@ -41,7 +41,7 @@ Record = HardState | SnapshotMeta | Entry
 
 
 def records_of(ready: Ready) -> list[Record]:
-    """What a Ready writes, in the order it is written in."""
+    """Returns the records of a Ready in write order."""
     records: list[Record] = []
     if ready.snapshot is not None:
         records.append(ready.snapshot)
@@ -52,7 +52,7 @@ def records_of(ready: Ready) -> list[Record]:
 
 
 class Disk:
-    """One member's disk. Outlives its processes."""
+    """A member's disk, which survives restarts."""
 
     def __init__(self, rng: random.Random, image: Image) -> None:
         self._rng = rng
@@ -61,17 +61,17 @@ class Disk:
         self._written: list[list[Record]] = []
 
     def write(self, records: list[Record]) -> None:
-        """Write a batch."""
+        """Writes a batch without syncing it."""
         self._written.append(records)
 
     def sync(self, batches: int) -> None:
-        """Make the oldest batches durable."""
+        """Makes the oldest batches durable."""
         for batch in self._written[:batches]:
             _replay(self._durable, batch)
         del self._written[:batches]
 
     def save_snapshot(self, meta: SnapshotMeta, keep_from: int) -> None:
-        """Make an own snapshot durable, then drop the log before an index."""
+        """Persists a local snapshot and drops the entries before `keep_from`."""
         assert meta.index > self._durable.snapshot.index
         self._durable.snapshot = meta
         entries = self._durable.entries
@@ -79,7 +79,7 @@ class Disk:
             del entries[0]
 
     def lose_power(self, *, torn_batches: bool) -> None:
-        """Keep a prefix of what was written and not synced; with torn batches, records of one more."""
+        """Keeps a random prefix of the unsynced batches and, with `torn_batches`, part of the next one."""
         survivors = self._rng.randint(0, len(self._written))
         for batch in self._written[:survivors]:
             _replay(self._durable, batch)
@@ -89,7 +89,7 @@ class Disk:
         self._written.clear()
 
     def recover(self) -> Recovered:
-        """What a process finds."""
+        """Returns the durable state."""
         image = self._durable.copy()
         return Recovered(image.hard_state, image.snapshot, image.entries)
 

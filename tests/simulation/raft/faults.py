@@ -1,6 +1,6 @@
-"""What goes wrong in one run.
+"""The faults of a simulation run.
 
-Each seed draws a mix of its own: some defects show only where certain faults are frequent.
+Each seed draws its own mix, because some bugs only appear when particular faults are frequent.
 """
 
 import random
@@ -14,25 +14,7 @@ TICK = 10
 
 @dataclass(frozen=True, slots=True)
 class FaultMix:
-    """Rates are per event of the kind; durations are in units of time, of which a tick has ten.
-
-    Attributes:
-        voters: members at the start.
-        drop, duplicate: chances of a message.
-        longest_delay: of a message; anything above 1 reorders.
-        told_of_drops: chance that the sender's driver notices a drop.
-        tick_jitter: how far a member's clock may run off, as a share.
-        longest_sync: of a write to disk.
-        crash_at_send, crash_at_sync: chances of a crash at each point where something leaves or reaches the disk.
-        torn_batches: a crash may leave part of a batch, record by record, and not only whole ones.
-        failed_sync: chance that the disk refuses (full, broken), after which the process ends.
-        impatience: chance that some voter stands for election though the leader lives, without a pre-vote, as the rules
-            allow at any time; the busiest way to rare orders of events.
-        leader_crash, power_loss, partition, one_way, transfer, membership, read, propose: chances per step of the
-        world. snapshot_every: entries applied between two snapshots. keep: entries kept behind a snapshot.
-        slow_apply: chance that applying waits for a later turn. small_windows: tight bounds of sizes and windows.
-        lazy_commit: as in `CoreConfig`.
-    """
+    """Fault probabilities and other settings. Durations are in time units, `TICK` per tick."""
 
     voters: int
     drop: float
@@ -62,7 +44,7 @@ class FaultMix:
 
     @classmethod
     def draw(cls, rng: random.Random) -> "FaultMix":
-        """A mix in which each fault is absent, rare or frequent."""
+        """Returns a random mix in which each fault is absent, rare or frequent."""
 
         def rate(rare: float, frequent: float) -> float:
             return rng.choice((0.0, rare, frequent))
@@ -97,7 +79,7 @@ class FaultMix:
 
     @classmethod
     def calm(cls, *, longest_sync: int = 1) -> "FaultMix":
-        """Three members in a world without faults, under load."""
+        """Returns a fault-free mix for three members under load."""
         return cls(
             voters=3,
             drop=0,
@@ -127,7 +109,7 @@ class FaultMix:
         )
 
     def core_config(self, raft_id: int) -> CoreConfig:
-        """The bounds of a member's core."""
+        """Returns the core configuration of a member."""
         if not self.small_windows:
             return CoreConfig(raft_id, lazy_commit=self.lazy_commit, promotion_lag_entries=10)
         return CoreConfig(

@@ -1,4 +1,4 @@
-"""What must hold at every step of every run (Raft paper, figure 3), and what clients were promised."""
+"""The safety properties (Raft paper, figure 3) and client guarantees that are checked after every step."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,11 +21,11 @@ class _Committed:
 
 
 class History:
-    """Everything that ever happened in a run, seen from outside."""
+    """A global record of a run, used to check the invariants."""
 
     def __init__(self, first_index: int) -> None:
         self._leaders: dict[int, int] = {}
-        #: (index, term) to what stood there and the term before it: log matching by induction.
+        #: Maps (index, term) to the entry and the previous term, which proves Log Matching by induction.
         self._written: dict[tuple[int, int], tuple[EntryKind, bytes, int]] = {}
         self._first_index = first_index
         self._committed: list[_Committed] = []
@@ -41,11 +41,11 @@ class History:
 
     @property
     def floor(self) -> int:
-        """What a read that begins now must see at least: all acknowledged writes and all that was read."""
+        """The lowest index that a read starting now may return: the highest one acknowledged or read."""
         return self._acknowledged_floor
 
     def saw_leader(self, node: RaftNode) -> None:
-        """Election safety and leader completeness."""
+        """Checks Election Safety and Leader Completeness."""
         known = self._leaders.setdefault(node.term, node.raft_id)
         if known != node.raft_id:
             raise BrokenPromiseError(f"{known} and {node.raft_id} both lead in term {node.term}")
@@ -64,7 +64,7 @@ class History:
                 )
 
     def saw_written(self, entries: Sequence[Entry], previous_term: int | None) -> None:
-        """Log matching: what has the same index and term is the same, and so is all before it."""
+        """Checks Log Matching: entries with the same index and term are identical, as are their predecessors."""
         for entry in entries:
             if previous_term is not None:
                 value = (entry.kind, entry.data, previous_term)
@@ -73,7 +73,7 @@ class History:
             previous_term = entry.term
 
     def saw_committed(self, node: RaftNode, index: int) -> None:
-        """State machine safety, as soon as an entry counts as committed and before it is applied."""
+        """Checks State Machine Safety as soon as an entry is committed."""
         log = node._state.log
         if index <= self._first_index or log.term(index) is None or index <= log._base_index:
             return
@@ -93,7 +93,7 @@ class History:
             raise BrokenPromiseError(f"{node.raft_id} committed entry {index}, and nobody the one before")
 
     def saw_applied(self, raft_id: int, entry: Entry, expected_index: int) -> None:
-        """Entries are applied in order, each once, the same everywhere."""
+        """Checks that all members apply the same entries, once each and in order."""
         if entry.index != expected_index:
             raise BrokenPromiseError(f"{raft_id} applied entry {entry.index} in the place of {expected_index}")
         if entry.index <= self._first_index:
@@ -103,12 +103,12 @@ class History:
             raise BrokenPromiseError(f"{raft_id} applied another entry {entry.index} than others")
 
     def saw_acknowledged(self, entry: Entry) -> None:
-        """A client was told that its write is kept."""
+        """Records that a write was acknowledged to a client."""
         self.acknowledged[entry.index] = (entry.term, entry.data)
         self._acknowledged_floor = max(self._acknowledged_floor, entry.index)
 
     def saw_read(self, index: int, floor: int) -> None:
-        """Linearizability: states are prefixes of one log, so a read must see what had been seen when it began."""
+        """Checks that a read is linearizable: it must include everything observed before it started."""
         self.reads += 1
         if index < floor:
             raise BrokenPromiseError(f"a read at {index} began after {floor} was acknowledged or read")
@@ -117,7 +117,7 @@ class History:
         self._acknowledged_floor = max(self._acknowledged_floor, index)
 
     def check_acknowledged_kept(self) -> None:
-        """What was acknowledged is in the one committed log."""
+        """Checks that every acknowledged write is in the committed log."""
         for index, (term, data) in self.acknowledged.items():
             known = self._committed[index - self._first_index - 1]
             if (known.term, known.data) != (term, data):

@@ -1,4 +1,4 @@
-"""One manager of the simulation: the core, driven as `RaftNode` asks, over a disk that outlives it."""
+"""A simulated manager: the real core with a simulated driver and disk."""
 
 import random
 from collections import deque
@@ -17,33 +17,33 @@ from simulation.raft.invariants import History
 
 
 class CrashError(Exception):
-    """The process ends here."""
+    """A simulated process crash."""
 
 
 class World(Protocol):
-    """What a member needs of the world around it."""
+    """The simulation as seen by a member."""
 
     def send(self, message: Message) -> None:
-        """Put a message on the network."""
+        """Sends a message."""
         ...
 
     def sync_later(self, member: "Member") -> None:
-        """Call `sync_done` after a while."""
+        """Schedules a call to `sync_done`."""
         ...
 
     def apply_later(self, member: "Member") -> None:
-        """Call `apply_some` after a while."""
+        """Schedules a call to `apply_some`."""
         ...
 
 
 class _OwnLog:
-    """A member's view of its older entries, which are on its disk."""
+    """A `LogView` of a simulated disk."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
 
     def entries(self, first_index: int, last_index: int, max_bytes: int) -> Sequence[Entry]:
-        """See `LogView`."""
+        """Returns a range of durable entries."""
         found: list[Entry] = []
         size_bytes = 0
         for entry in self._disk.recover().entries:
@@ -55,12 +55,12 @@ class _OwnLog:
         return found if found and found[0].index == first_index else ()
 
     def term(self, index: int) -> int | None:
-        """See `LogView`."""
+        """Returns the term of a durable entry."""
         return next((entry.term for entry in self._disk.recover().entries if entry.index == index), None)
 
 
 class Member:
-    """One life of one manager."""
+    """A manager process, from its start until it crashes."""
 
     def __init__(
         self, raft_id: int, disk: Disk, *, world: World, history: History, mix: FaultMix, rng: random.Random
@@ -81,19 +81,19 @@ class Member:
         self._syncing = 0
         self._to_apply: deque[Entry] = deque()
         self._applying_later = False
-        #: Proposals of this life, by index and term.
+        #: This process's proposals by index and term.
         self.proposed: dict[tuple[int, int], bytes] = {}
-        #: Reads by context: what each must see.
+        #: The minimum index that each read must return, by context.
         self.read_floors: dict[bytes, int] = {}
         self._confirmed: list[ConfirmedRead] = []
         self._seen_commit = recovered.snapshot.index
         self._role = Role.FOLLOWER
         self._led_term = 0
 
-    # ---- the driver's turn -----------------------------------------------------------------------
+    # ---- the driver ------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Take what the core has ready, until there is nothing."""
+        """Processes Readys until there are none left."""
         self._observe()
         while not self.dead and self.node.has_ready():
             ready = self.node.ready()
@@ -137,7 +137,7 @@ class Member:
             self._synced(len(self._unsynced))
 
     def sync_done(self) -> None:
-        """The sync under way has returned."""
+        """Completes the current sync."""
         self._maybe_crash(self._mix.failed_sync)
         count, self._syncing = self._syncing, 0
         self._synced(count)
@@ -168,7 +168,7 @@ class Member:
     # ---- the state machine -----------------------------------------------------------------------
 
     def apply_or_wait(self) -> None:
-        """Apply now, or let the world come back to it."""
+        """Applies committed entries now or after a random delay."""
         if not self._to_apply:
             self._serve_reads()
         elif self._applying_later:
@@ -180,7 +180,7 @@ class Member:
             self.apply_some()
 
     def apply_some(self) -> None:
-        """Apply what was handed out."""
+        """Applies all committed entries."""
         self._applying_later = False
         while self._to_apply:
             entry = self._to_apply.popleft()

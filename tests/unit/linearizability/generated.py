@@ -1,4 +1,4 @@
-"""Histories as a linearizable object makes them, and every way to order a small one."""
+"""Generators of linearizable histories, and a brute-force checker for small ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from linearizability.models import Model, S
 
 
 class SimpleRegister:
-    """A register in a few lines, to make histories with; versions rise with time."""
+    """A minimal register with increasing versions, used to generate histories."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
@@ -22,7 +22,7 @@ class SimpleRegister:
         self.known = 0
 
     def do(self, action: Action, word: str, next_version: int) -> dict[str, Any]:  # noqa: PLR0911 - one an answer
-        """Carries out an action: what a client knows of it."""
+        """Performs an action and returns the fields that a client would record."""
         if action is Action.CREATE:
             if self.value is not None:
                 return {"value": word, "outcome": Outcome.EXISTS}
@@ -47,7 +47,7 @@ _ACTIONS = [Action.READ] * 4 + [Action.WRITE] * 4 + [Action.CREATE] * 2 + [Actio
 
 
 def moments(chance: random.Random, clients: int, count: int) -> list[tuple[int, int, int, int, str]]:
-    """When operations take effect, their numbers, when they were asked and answered, and whose they are, by effect."""
+    """Returns (effect time, number, invocation time, response time, client) tuples, sorted by effect time."""
     free_ns = dict.fromkeys(range(clients), 0)
     made = []
     for number in range(count):
@@ -60,7 +60,7 @@ def moments(chance: random.Random, clients: int, count: int) -> list[tuple[int, 
 
 
 def register_history(chance: random.Random, clients: int, count: int, unknown: float = 0.1) -> list[Operation]:
-    """A history of one object, in no order."""
+    """Returns a shuffled history of one register."""
     register = SimpleRegister(chance)
     made = []
     for effect, number, asked, answered, client in moments(chance, clients, count):
@@ -79,7 +79,7 @@ def register_history(chance: random.Random, clients: int, count: int, unknown: f
 
 
 def set_history(chance: random.Random, clients: int, count: int, unknown: float = 0.1) -> list[Operation]:
-    """A history of a set that grows."""
+    """Returns a shuffled history of a grow-only set."""
     elements: frozenset[str] = frozenset()
     made = []
     for _, number, asked, answered, name in moments(chance, clients, count):
@@ -97,7 +97,7 @@ def set_history(chance: random.Random, clients: int, count: int, unknown: float 
 
 
 def any_order_obeys(model: Model[S], operations: Sequence[Operation]) -> bool:
-    """Tries every order of every choice of unknown outcomes: slow, and plainly right."""
+    """Checks linearizability by trying every order with every subset of the unknown operations."""
     known = [one for one in operations if one.outcome is not Outcome.UNKNOWN]
     unknown = [one for one in operations if one.outcome is Outcome.UNKNOWN]
     for count in range(len(unknown) + 1):

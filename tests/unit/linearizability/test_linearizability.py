@@ -1,4 +1,4 @@
-"""The checker of histories: it accepts what an object can have done, and nothing else."""
+"""Tests for the linearizability checker."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ seeds = st.integers(0, 2**32).map(random.Random)
 
 
 def op(text: str) -> Operation:
-    """An operation from words: "asked-answered action [value] [@version] [base=N] [outcome]"; "0-?" has no answer."""
+    """Parses "start-end action [value] [@version] [base=N] [outcome]". An end of "?" means no response."""
     times, action, *words = text.split()
     asked, _, answered = times.partition("-")
     value, version, base, outcome = "", 0, 0, Outcome.UNKNOWN if answered == "?" else Outcome.DONE
@@ -104,7 +104,7 @@ KNOWN = {
 
 @pytest.mark.parametrize(("linearizable", "lines"), KNOWN.values(), ids=KNOWN.keys())
 def test_small_histories(linearizable: bool, lines: list[str]) -> None:  # noqa: FBT001 - a column of the table
-    """The verdict on each small history is the one that its name tells."""
+    """Both checkers give the expected verdict for each handwritten history."""
     history = [op(line) for line in lines]
     assert check(Register(), history).verdict is (Verdict.LINEARIZABLE if linearizable else Verdict.NOT_LINEARIZABLE)
     assert any_order_obeys(Register(), history) is linearizable
@@ -112,16 +112,16 @@ def test_small_histories(linearizable: bool, lines: list[str]) -> None:  # noqa:
 
 @given(seeds, st.integers(1, 6), st.integers(0, 60))
 @settings(deadline=None)
-def test_what_a_register_did_is_accepted(chance: random.Random, clients: int, count: int) -> None:
-    """Every history of a real register with real versions is linearizable, whatever was unknown of it."""
+def test_valid_register_history_is_accepted(chance: random.Random, clients: int, count: int) -> None:
+    """Every history of a correct register is linearizable, including unknown outcomes."""
     history = register_history(chance, clients, count)
     assert check(Register(), history).verdict is Verdict.LINEARIZABLE
 
 
 @given(seeds, st.integers(2, 5), st.integers(2, 40), st.sampled_from(["lost", "stale", "invented", "twice"]))
 @settings(deadline=None)
-def test_what_no_register_does_is_refused(chance: random.Random, clients: int, count: int, how: str) -> None:
-    """A lost write, a stale read, an invented value, or two writes on one version: each is found in any history."""
+def test_register_anomalies_are_detected(chance: random.Random, clients: int, count: int, how: str) -> None:
+    """Lost writes, stale reads, invented values and conflicting conditional writes are detected."""
     history = register_history(chance, clients, count, unknown=0)
     end_ns = max(one.answered_ns for one in history) if history else 0
     last = [
@@ -136,7 +136,7 @@ def test_what_no_register_does_is_refused(chance: random.Random, clients: int, c
         "invented": Operation("c1", Action.READ, "k", end_ns + 7, end_ns + 8, value="other", version=10**9 + 2),
         "twice": Operation("c1", Action.WRITE, "k", end_ns + 5, end_ns + 6, value="x", base=10**9, version=10**9 + 2),
     }[how]
-    if how == "lost":  # a removal of unknown outcome may be what lost it, unless it was made before
+    if how == "lost":  # a removal with an unknown outcome could explain the loss
         last[0] = Operation("c0", Action.REMOVE, "k", end_ns + 1, end_ns + 2, Outcome.DONE)
         if check(Register(), [*history, *last]).verdict is not Verdict.LINEARIZABLE:
             last = last[1:]
@@ -146,8 +146,8 @@ def test_what_no_register_does_is_refused(chance: random.Random, clients: int, c
 
 @given(seeds, st.integers(2, 3), st.integers(1, 6))
 @settings(deadline=None)
-def test_the_search_agrees_with_trying_every_order(chance: random.Random, clients: int, count: int) -> None:
-    """On small histories, right and wrong ones, the verdict is that of trying all orders."""
+def test_register_search_matches_brute_force(chance: random.Random, clients: int, count: int) -> None:
+    """The search agrees with brute force on small valid and invalid register histories."""
     history = register_history(chance, clients, count, unknown=0.3)
     spoilt = []
     for one in history[:6]:
@@ -162,16 +162,16 @@ def test_the_search_agrees_with_trying_every_order(chance: random.Random, client
 
 @given(seeds, st.integers(1, 6), st.integers(0, 80))
 @settings(deadline=None)
-def test_what_a_set_did_is_accepted(chance: random.Random, clients: int, count: int) -> None:
-    """Every history of a real set is linearizable, whatever was unknown of it."""
+def test_valid_set_history_is_accepted(chance: random.Random, clients: int, count: int) -> None:
+    """Every history of a correct set is linearizable, including unknown outcomes."""
     history = set_history(chance, clients, count)
     assert check(GrowingSet(), history).verdict is Verdict.LINEARIZABLE
 
 
 @given(seeds, st.integers(1, 3), st.integers(1, 6))
 @settings(deadline=None)
-def test_the_search_in_sets_agrees_with_trying_every_order(chance: random.Random, clients: int, count: int) -> None:
-    """On small histories of a set, right and wrong ones, the verdict is that of trying all orders."""
+def test_set_search_matches_brute_force(chance: random.Random, clients: int, count: int) -> None:
+    """The search agrees with brute force on small valid and invalid set histories."""
     history = set_history(chance, clients, count, unknown=0.3)[:6]
     spoilt = [
         replace(one, elements=chance.choice(history).elements) if chance.random() < 0.3 else one for one in history
@@ -180,8 +180,8 @@ def test_the_search_in_sets_agrees_with_trying_every_order(chance: random.Random
     assert check(GrowingSet(), spoilt).verdict is expected
 
 
-def test_a_set_that_loses_an_element_is_refused() -> None:
-    """An element whose addition was acknowledged is in every later list, and two lists never contradict each other."""
+def test_lost_set_element_is_detected() -> None:
+    """An acknowledged element must appear in every later list, and lists must not contradict each other."""
     added = [op("0-1 add a"), op("2-? add b"), op("3-5 add c")]
     assert check(GrowingSet(), [*added, listed("6-7", "a", "c")]).verdict is Verdict.LINEARIZABLE
     assert check(GrowingSet(), [*added, listed("6-7", "a")]).verdict is Verdict.NOT_LINEARIZABLE
@@ -190,16 +190,16 @@ def test_a_set_that_loses_an_element_is_refused() -> None:
     assert check(GrowingSet(), [*added, *crossed]).verdict is Verdict.NOT_LINEARIZABLE
 
 
-def test_a_search_is_bounded() -> None:
-    """A search that meets its bound says that it is undecided, and claims nothing."""
+def test_search_limit() -> None:
+    """A search that reaches its limit is undecided."""
     at_once = [op(f"0-9 write v{number}") for number in range(12)]
     history = [op("0-0 create a"), *at_once, op("10-11 read never @1")]
     assert Search(Register(), history, max_configurations=500).run().verdict is Verdict.UNDECIDED
     assert Search(Register(), history).run().verdict is Verdict.NOT_LINEARIZABLE
 
 
-def test_a_counter_example_is_small() -> None:
-    """Of a long history with one stale read, what is shown is the writes around it and that read."""
+def test_counterexample_is_small() -> None:
+    """The counterexample for one stale read in a long history shows only the nearby operations."""
     history = [op("0-1 create v0 @1")]
     for number in range(1, 200):
         begin = number * 10
@@ -213,8 +213,8 @@ def test_a_counter_example_is_small() -> None:
     assert len(words.splitlines()) < 12, words
 
 
-def test_a_history_is_checked_key_by_key() -> None:
-    """What is wrong with one key is told of that key, and what is wrong between keys is not looked for."""
+def test_keys_are_checked_separately() -> None:
+    """Keys are checked independently, and the error names the failing key."""
     right = [op("0-1 create a @1"), op("2-3 read a @1")]
     other = [replace(one, key="other") for one in right]
     assert assert_linearizable(Register(), [*right, *other]) > 0
@@ -224,16 +224,14 @@ def test_a_history_is_checked_key_by_key() -> None:
 
 @given(seeds, st.integers(1, 4), st.integers(1, 20), st.integers(0, 400))
 @settings(deadline=None)
-def test_a_prefix_of_what_is_linearizable_is_so_too(
-    chance: random.Random, clients: int, count: int, at_ns: int
-) -> None:
-    """A linearizable history that is cut at any moment is linearizable, with what was under way unknown."""
+def test_linearizability_is_prefix_closed(chance: random.Random, clients: int, count: int, at_ns: int) -> None:
+    """Every prefix of a linearizable history is linearizable."""
     history = register_history(chance, clients, count)
     assert check(Register(), cut(history, at_ns)).verdict is Verdict.LINEARIZABLE
 
 
-def test_a_history_comes_back_from_its_file(tmp_path: Path) -> None:
-    """What is saved of a failed run is what was recorded."""
+def test_history_round_trip(tmp_path: Path) -> None:
+    """A saved history loads unchanged."""
     history = History()
     for one in [op("0-1 create a @1"), op("2-? write b base=1"), listed("3-4", "x", "y")]:
         history.add(one)
@@ -241,8 +239,8 @@ def test_a_history_comes_back_from_its_file(tmp_path: Path) -> None:
     assert load(tmp_path / "history") == history.operations
 
 
-def test_what_makes_no_sense_is_not_recorded() -> None:
-    """An answer before its question, and an unknown outcome with an answer, are errors of the recorder."""
+def test_invalid_operations_are_rejected() -> None:
+    """Inconsistent operations and operations beyond the limit cannot be recorded."""
     with pytest.raises(ValueError, match="before it asked"):
         op("5-4 read a")
     with pytest.raises(ValueError, match="unknown outcome"):

@@ -1,11 +1,11 @@
-"""A small state machine: it remembers every command in order."""
+"""A minimal state machine that records commands in order."""
 
 from collections.abc import Callable
 from typing import BinaryIO
 
 
 class CountingMachine:
-    """Answers each command with how many there were."""
+    """A state machine whose result is the number of commands applied so far."""
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -14,7 +14,7 @@ class CountingMachine:
         self.snapshots = 0
 
     def apply(self, index: int, term: int, data: bytes) -> object:
-        """Remember a command. `b"poison"` raises."""
+        """Records a command, or raises ValueError for `b"poison"`."""
         assert term >= 1
         if data == b"poison":
             raise ValueError("poison")
@@ -23,7 +23,7 @@ class CountingMachine:
         return len(self.commands)
 
     def snapshot(self) -> Callable[[BinaryIO], None]:
-        """Write every command on a line."""
+        """Returns a writer that stores one command per line."""
         self.snapshots += 1
         commands = tuple(self.commands)
 
@@ -33,7 +33,7 @@ class CountingMachine:
         return write
 
     def restore(self, stream: BinaryIO) -> Callable[[], None]:
-        """Read what `snapshot` wrote."""
+        """Reads the output of `snapshot`."""
         commands = stream.read().split(b"\n")[:-1]
 
         def install() -> None:

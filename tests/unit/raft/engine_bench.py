@@ -1,4 +1,4 @@
-"""An engine of one member under observation: what it reports is recorded, and its syncs can be held or made to fail."""
+"""A harness for a single-member engine that records metrics and can block or fail syncs."""
 
 import asyncio
 import errno
@@ -15,7 +15,7 @@ TIMEOUT_S = 20.0
 
 
 class Recorder(Observer):
-    """Keeps what it was told."""
+    """An observer that records its calls."""
 
     def __init__(self) -> None:
         self.commits = 0
@@ -25,28 +25,28 @@ class Recorder(Observer):
         self.failures: list[str] = []
 
     def committed(self, duration_s: float) -> None:
-        """Count."""
+        """Counts a commit."""
         assert duration_s >= 0
         self.commits += 1
 
     def synced(self, duration_s: float, entries: int, size_bytes: int) -> None:
-        """Note the number of entries."""
+        """Records the size of a batch."""
         assert duration_s >= 0
         assert size_bytes > 0
         self.batches.append(entries)
 
     def snapshot_written(self, duration_s: float, size_bytes: int) -> None:
-        """Count."""
+        """Counts a snapshot."""
         assert duration_s >= 0
         assert size_bytes > 0
         self.snapshots += 1
 
     def snapshot_failed(self) -> None:
-        """Count."""
+        """Counts a failed snapshot."""
         self.snapshot_failures += 1
 
     def proposal_failed(self, error_name: str) -> None:
-        """Note the name."""
+        """Records the error name."""
         self.failures.append(error_name)
 
 
@@ -58,15 +58,15 @@ class HeldFile:
         self._files = files
 
     def write(self, offset_bytes: int, data: bytes) -> None:
-        """See `WritableFile.write`."""
+        """Writes to the real file."""
         self._file.write(offset_bytes, data)
 
     def truncate(self, size_bytes: int) -> None:
-        """See `WritableFile.truncate`."""
+        """Truncates the real file."""
         self._file.truncate(size_bytes)
 
     def sync_data(self) -> None:
-        """Wait until syncs are let through."""
+        """Waits for the gate to open, then syncs or fails."""
         self._files.syncing.set()
         assert self._files.gate.wait(TIMEOUT_S)
         if self._files.broken:
@@ -74,12 +74,12 @@ class HeldFile:
         self._file.sync_data()
 
     def close(self) -> None:
-        """See `WritableFile.close`."""
+        """Closes the real file."""
         self._file.close()
 
 
 class HeldFiles(OsFiles):
-    """The files of the operating system, with a gate before each sync."""
+    """The real file system, with a gate before each sync."""
 
     def __init__(self) -> None:
         self.gate = threading.Event()
@@ -88,21 +88,21 @@ class HeldFiles(OsFiles):
         self.broken = False
 
     def create(self, path: Path, preallocate_bytes: int = 0) -> WritableFile:
-        """See `Files.create`."""
+        """Creates a file whose syncs wait for the gate."""
         return HeldFile(super().create(path, preallocate_bytes), self)
 
     async def wait_syncing(self) -> None:
-        """Return once a sync is held at the gate."""
+        """Waits until a sync reaches the gate."""
         assert await asyncio.to_thread(self.syncing.wait, TIMEOUT_S)
 
     def hold(self) -> None:
-        """Let no sync through until `gate` is set."""
+        """Blocks syncs until `gate` is set."""
         self.syncing.clear()
         self.gate.clear()
 
 
 class Bench:
-    """A founded folder, and engines over it."""
+    """Creates engines for a bootstrapped directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -111,6 +111,6 @@ class Bench:
         self.machine = CountingMachine()
 
     def engine(self, options: EngineOptions | None = None) -> ReplicatedEngine:
-        """A new engine with a new state machine."""
+        """Returns a new engine with a new state machine."""
         self.machine = CountingMachine()
         return ReplicatedEngine(self.folder, self.machine, options=options, observer=self.recorder, files=self.files)

@@ -1,13 +1,13 @@
-"""A program that proposes without end and prints what was acknowledged, to be killed at any moment.
+"""A program that proposes commands until it is killed.
 
-Usage: python killed_writer.py FOLDER RUN. Prints `ready` and then `<command>` for each acknowledged one.
+Usage: python killed_writer.py DIRECTORY RUN. Prints `ready`, then each acknowledged command.
 """
 
 import asyncio
 import sys
 from pathlib import Path
 
-# A script's own folder stands on the path, not the tests'.
+# Python only adds the script's own directory to the path.
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from orch_raft.driver import ReplicatedEngine

@@ -1,4 +1,4 @@
-"""A network of engines in one process: messages are handed over on the event loop, links can be cut."""
+"""An in-memory transport with links that can be cut."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -11,7 +11,7 @@ PIECE_BYTES = 1000
 
 
 class MemoryNetwork:
-    """Who is there, and which links are cut."""
+    """The connected engines and the isolated members."""
 
     def __init__(self) -> None:
         self.receivers: dict[int, Receiver] = {}
@@ -20,7 +20,7 @@ class MemoryNetwork:
         self.fail_snapshots = 0
 
     def link(self, sender: int, to: int) -> Receiver | None:
-        """The other end, if it can be reached."""
+        """Returns the receiver, or None if it is unreachable."""
         return None if sender in self.cut or to in self.cut else self.receivers.get(to)
 
 
@@ -33,27 +33,27 @@ class MemoryTransport:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, raft_id: int, receiver: Receiver) -> None:
-        """See `Transport.start`."""
+        """Connects the member to the network."""
         self._raft_id = raft_id
         self._receiver = receiver
         self._network.receivers[raft_id] = receiver
 
     def set_members(self, members: Mapping[int, Member]) -> None:
-        """See `Transport.set_members`."""
+        """Does nothing, since messages are routed by ID."""
 
     def send(self, messages: Sequence[Message]) -> None:
-        """See `Transport.send`."""
+        """Schedules messages for delivery."""
         for message in messages:
             asyncio.get_running_loop().call_soon(self._deliver, message)
 
     def send_snapshot(self, message: Message, open_snapshot: SnapshotOpener) -> None:
-        """See `Transport.send_snapshot`."""
+        """Sends a snapshot in the background."""
         task = asyncio.get_running_loop().create_task(self._send_snapshot(message, open_snapshot))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """See `Transport.close`."""
+        """Disconnects the member and waits for its snapshot transfers."""
         self._network.receivers.pop(self._raft_id, None)
         await asyncio.gather(*self._tasks)
 

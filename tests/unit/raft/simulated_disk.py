@@ -1,4 +1,4 @@
-"""A disk in memory that keeps only what was synced, tears what was not, fails, and loses power on request."""
+"""An in-memory disk that simulates torn writes, I/O errors and power loss."""
 
 import errno
 import random
@@ -9,12 +9,12 @@ SECTOR_BYTES = 512
 
 
 class PowerLossError(BaseException):
-    """The machine went dark in the middle of an operation. Not an Exception: no program survives it."""
+    """A simulated power loss. It derives from BaseException so that ordinary handlers do not catch it."""
 
 
 @dataclass(eq=False)
 class Inode:
-    """A file: what a program sees, what is on the platter, and the writes in between."""
+    """A file's visible and durable contents."""
 
     content: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
@@ -28,7 +28,7 @@ class SimulatedFile:
         self._inode = inode
 
     def write(self, offset_bytes: int, data: bytes) -> None:
-        """See `WritableFile.write`."""
+        """Writes to the visible contents."""
         self._disk.operate("write")
         content = self._inode.content
         if len(content) < offset_bytes + len(data):
@@ -36,30 +36,30 @@ class SimulatedFile:
         content[offset_bytes : offset_bytes + len(data)] = data
 
     def truncate(self, size_bytes: int) -> None:
-        """See `WritableFile.truncate`."""
+        """Truncates the visible contents."""
         self._disk.operate("truncate")
         del self._inode.content[size_bytes:]
 
     def sync_data(self) -> None:
-        """See `WritableFile.sync_data`."""
+        """Makes the visible contents durable."""
         self._disk.operate("sync")
         self._inode.durable = bytearray(self._inode.content)
 
     def close(self) -> None:
-        """See `WritableFile.close`."""
+        """Does nothing."""
 
 
 class SimulatedLock:
     def release(self) -> None:
-        """See `FolderLock.release`."""
+        """Does nothing."""
 
 
 class SimulatedDisk:
-    """Implements the `Files` seam.
+    """An in-memory implementation of `Files`.
 
     Args:
-        power_loss_at: number of the operation in which power is lost; the operation is half done.
-        fail_at: number of the operation that fails with EIO.
+        power_loss_at: Number of the operation during which power is lost.
+        fail_at: Number of the operation that fails with EIO.
     """
 
     def __init__(self, power_loss_at: int | None = None, fail_at: int | None = None) -> None:
@@ -70,7 +70,7 @@ class SimulatedDisk:
         self._durable_folders: dict[Path, list[dict[str, Inode]]] = {}
 
     def operate(self, name: str) -> None:
-        """Count an operation that changes something; lose power or fail if it is the one."""
+        """Counts a mutating operation and injects the fault scheduled for it, if any."""
         self.operations.append(name)
         if len(self.operations) == self.power_loss_at:
             raise PowerLossError
@@ -78,33 +78,33 @@ class SimulatedDisk:
             raise OSError(errno.EIO, "Input/output error")
 
     def lock(self, path: Path) -> SimulatedLock:  # noqa: ARG002  # the seam gives the path
-        """See `Files.lock`."""
+        """Returns a lock, which is always available."""
         return SimulatedLock()
 
     def mode(self, path: Path) -> int:  # noqa: ARG002  # the seam gives the path
-        """See `Files.mode`."""
+        """Returns owner-only permissions."""
         return 0o600
 
     def make_folder(self, path: Path) -> None:
-        """See `Files.make_folder`."""
+        """Creates a directory if it is missing."""
         if path not in self._folders:
             self._folders[path] = {}
             self._durable_folders[path] = [{}]
 
     def list(self, folder: Path) -> list[str]:
-        """See `Files.list`."""
+        """Returns the sorted names in a directory."""
         if folder not in self._folders:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(folder))
         return sorted(self._folders[folder])
 
     def read(self, path: Path, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
-        """See `Files.read`."""
+        """Reads the visible contents of a file."""
         content = bytes(self.inode(path).content)
         end = len(content) if size_bytes is None else offset_bytes + size_bytes
         return content[offset_bytes:end]
 
     def create(self, path: Path, preallocate_bytes: int = 0) -> SimulatedFile:
-        """See `Files.create`."""
+        """Creates a new file."""
         self.operate("create")
         folder = self._folders[path.parent]
         if path.name in folder:
@@ -114,39 +114,39 @@ class SimulatedDisk:
         return SimulatedFile(self, folder[path.name])
 
     def open(self, path: Path) -> SimulatedFile:
-        """See `Files.open`."""
+        """Opens an existing file."""
         return SimulatedFile(self, self.inode(path))
 
     def rename(self, source: Path, target: Path) -> None:
-        """See `Files.rename`."""
+        """Renames a file within its directory."""
         self.operate("rename")
         folder = self._folders[source.parent]
         folder[target.name] = folder.pop(source.name)
         self._changed(source.parent)
 
     def remove(self, path: Path) -> None:
-        """See `Files.remove`."""
+        """Removes a file."""
         self.operate("remove")
         del self._folders[path.parent][path.name]
         self._changed(path.parent)
 
     def sync_folder(self, folder: Path) -> None:
-        """See `Files.sync_folder`."""
+        """Makes a directory's entries durable."""
         self.operate("sync folder")
         self._durable_folders[folder] = [dict(self._folders[folder])]
 
     def inode(self, path: Path) -> Inode:
-        """The file at a path, for tests that damage it."""
+        """Returns the inode at a path, so that a test can corrupt it."""
         try:
             return self._folders[path.parent][path.name]
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path)) from None
 
     def after_power_loss(self, rng: random.Random) -> "SimulatedDisk":
-        """A disk as a machine may find it after power came back.
+        """Returns one possible state of the disk after a power loss.
 
-        Of each folder, some of the changes since its last sync are there, in order, but for removals, each of which may
-        be undone; of each file, each sector that was not synced is old or new.
+        Each directory keeps a prefix of its unsynced changes, though any removal may be undone. Each unsynced sector
+        has either its old or its new contents.
         """
         disk = SimulatedDisk()
         survivors: dict[int, Inode] = {}
@@ -166,7 +166,7 @@ class SimulatedDisk:
         return disk
 
     def clone(self) -> "SimulatedDisk":
-        """An independent copy of what a program sees."""
+        """Returns an independent copy of the visible state."""
         disk = SimulatedDisk()
         for path, names in self._folders.items():
             disk._folders[path] = {

@@ -1,4 +1,4 @@
-"""The data keys: sealed with a key that no manager keeps, and changed without losing anything."""
+"""Tests for sealing and rotating the data keys."""
 
 import asyncio
 import random
@@ -31,8 +31,8 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
-def test_a_sealed_folder_opens_with_its_unlock_key_alone(tmp_path: Path) -> None:
-    """Once sealed, a member starts with the unlock key and not without it, nor with another; unsealing undoes it."""
+def test_sealed_directory_needs_unlock_key(tmp_path: Path) -> None:
+    """A sealed directory opens only with its current unlock key, until it is unsealed."""
 
     async def body() -> None:
         folder = tmp_path / "raft"
@@ -71,8 +71,8 @@ def test_a_sealed_folder_opens_with_its_unlock_key_alone(tmp_path: Path) -> None
     run(body)
 
 
-def test_a_changed_data_key_makes_the_old_one_useless(tmp_path: Path) -> None:
-    """After a change of the data key nothing on disk needs the old one, which is forgotten, and nothing is lost."""
+def test_rotation_retires_old_key(tmp_path: Path) -> None:
+    """After a rotation, no file uses the old key and no data is lost."""
 
     async def body() -> None:
         folder = tmp_path / "raft"
@@ -101,8 +101,8 @@ def test_a_changed_data_key_makes_the_old_one_useless(tmp_path: Path) -> None:
     run(body)
 
 
-def test_a_change_of_key_that_was_cut_short_goes_on(tmp_path: Path) -> None:
-    """When a member ends between the new key and the snapshot, the next start reads both keys and finishes it."""
+def test_interrupted_rotation_resumes(tmp_path: Path) -> None:
+    """A rotation interrupted before its snapshot completes after a restart."""
 
     async def body() -> None:
         folder = tmp_path / "raft"
@@ -133,8 +133,8 @@ def test_a_change_of_key_that_was_cut_short_goes_on(tmp_path: Path) -> None:
     run(body)
 
 
-def test_power_loss_while_the_key_file_is_written_leaves_the_old_or_the_new() -> None:
-    """Whenever power is lost while keys are written, a file that opens with the old or the new key is left."""
+def test_key_file_write_is_atomic() -> None:
+    """A power loss while writing the key file leaves either the old or the new file."""
     for at in range(1, 30):
         disk = SimulatedDisk()
         disk.make_folder(FOLDER)
@@ -162,8 +162,8 @@ def test_power_loss_while_the_key_file_is_written_leaves_the_old_or_the_new() ->
     pytest.fail("the writing never came to its end")
 
 
-def test_every_flipped_bit_of_a_sealed_key_file_is_refused() -> None:
-    """A sealed key file with any flipped bit gives no key at all rather than a wrong one."""
+def test_bit_flip_never_yields_wrong_key() -> None:
+    """A bit flip in a sealed key file never produces a wrong key."""
     disk = SimulatedDisk()
     disk.make_folder(FOLDER)
     create_key_file(disk, FOLDER / "data.key", UNLOCK)
@@ -182,6 +182,6 @@ def test_every_flipped_bit_of_a_sealed_key_file_is_refused() -> None:
 
 
 def test_a_short_unlock_key_is_refused(tmp_path: Path) -> None:
-    """An unlock key that could be guessed is an error at once."""
+    """An unlock key shorter than 16 bytes is rejected."""
     with pytest.raises(ValueError, match="at least 16 bytes"):
         found_cluster(tmp_path / "raft", MEMBER, unlock_key=b"guess")

@@ -1,4 +1,4 @@
-"""The log on disk keeps what it acknowledged, through loss of power, torn writes and failing disks."""
+"""The durable log keeps acknowledged data through power loss, torn writes and disk failures."""
 
 import contextlib
 import random
@@ -35,7 +35,7 @@ def entry(index: int, term: int = 1, size: int = 40) -> Entry:
 
 
 class Writer:
-    """Writes a fixed sequence of batches and notes what was begun and what was acknowledged."""
+    """Writes a deterministic sequence of batches and records which were started and acknowledged."""
 
     def __init__(self) -> None:
         self.begun: list[list[Entry]] = []
@@ -44,7 +44,7 @@ class Writer:
         self.terms_acknowledged = 0
 
     def write(self, log: DurableLog, batches: int, seed: int = 1, *, release: bool = True) -> None:
-        """Append `batches` batches of entries of many sizes, rolling terms and segments."""
+        """Appends batches of varying sizes across several terms and segments."""
         rng = random.Random(seed)
         index = 1
         for number in range(batches):
@@ -65,7 +65,7 @@ class Writer:
                 log.release(index - 6)
 
     def check(self, entries: tuple[Entry, ...], hard_state: HardState) -> None:
-        """What was recovered is an exact run of what was written, up to the end of a batch, with all acknowledged."""
+        """Checks that recovery returned whole, unaltered batches, including all acknowledged ones."""
         boundaries = {1: 0}
         written: dict[int, Entry] = {}
         for number, batch in enumerate(self.begun, start=1):
@@ -81,13 +81,13 @@ class Writer:
 
 
 def snapshot_index_for(writer: Writer) -> int:
-    """The snapshot that the releases of `Writer.write` presuppose."""
+    """Returns the snapshot index implied by the releases in `Writer.write`."""
     released = [batch for number, batch in enumerate(writer.begun) if number % 10 == 9]
     return released[-1][-1].index - 6 if released else 1
 
 
-def test_what_was_appended_is_recovered() -> None:
-    """A log that was closed and opened again holds the same entries and hard state, over many segments."""
+def test_log_round_trip() -> None:
+    """A reopened log with several segments has the same entries and hard state."""
     disk, writer = make_disk(), Writer()
     log = make_log(disk)
     log.recover(1)
@@ -99,8 +99,8 @@ def test_what_was_appended_is_recovered() -> None:
     assert recovered.hard_state.term == 2
 
 
-def test_power_loss_in_any_operation_keeps_what_was_acknowledged() -> None:
-    """Whatever operation power is lost in, an exact prefix with all that was acknowledged is left, and goes on."""
+def test_power_loss_keeps_acknowledged_entries() -> None:
+    """After a power loss in any operation, the log has all acknowledged entries and is writable."""
     disk, writer = make_disk(), Writer()
     log = make_log(disk)
     log.recover(1)
@@ -126,8 +126,8 @@ def test_power_loss_in_any_operation_keeps_what_was_acknowledged() -> None:
 
 
 @pytest.mark.parametrize("first_at", range(12, 60, 5))
-def test_power_loss_while_recovering_keeps_what_was_acknowledged(first_at: int) -> None:
-    """Losing power again, in any operation of the repair after a loss of power, loses nothing either."""
+def test_power_loss_during_recovery(first_at: int) -> None:
+    """A second power loss during recovery loses no acknowledged entries."""
     dying, writer = make_disk(power_loss_at=first_at), Writer()
     log = make_log(dying)
     log.recover(1)
@@ -148,8 +148,8 @@ def test_power_loss_while_recovering_keeps_what_was_acknowledged(first_at: int) 
             assert list(recovered.entries[: len(acknowledged)]) == acknowledged
 
 
-def test_a_disk_that_fails_stops_the_log() -> None:
-    """After any failed operation the log takes no more writes, and what was acknowledged before is kept."""
+def test_disk_failure_stops_log() -> None:
+    """After any failed operation, the log refuses writes and keeps the acknowledged entries."""
     disk, writer = make_disk(), Writer()
     log = make_log(disk)
     log.recover(1)
@@ -167,7 +167,7 @@ def test_a_disk_that_fails_stops_the_log() -> None:
 
 
 def small_log() -> tuple[SimulatedDisk, Path, list[Entry], list[int]]:
-    """One segment of frames of many sizes: disk, path, entries, and the offset at which each frame ends."""
+    """Writes one segment and returns the disk, its path, its entries and the end offset of each frame."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -180,8 +180,8 @@ def small_log() -> tuple[SimulatedDisk, Path, list[Entry], list[int]]:
     return disk, path, entries, ends
 
 
-def test_every_cut_of_the_file_recovers_an_exact_prefix() -> None:
-    """Wherever the last segment is cut, by length or by zeros, exactly the records before the cut are recovered."""
+def test_truncation_recovers_exact_prefix() -> None:
+    """If the last segment is truncated or zeroed at any offset, exactly the earlier records survive."""
     disk, path, entries, ends = small_log()
     whole = bytes(disk.inode(path).content)
     header_bytes = 64
@@ -195,8 +195,8 @@ def test_every_cut_of_the_file_recovers_an_exact_prefix() -> None:
             assert list(recovered.entries) == expected, f"cut at {cut}"
 
 
-def test_no_flipped_bit_loses_a_record_in_silence() -> None:
-    """Any single flipped bit of a written log is refused by file and place, and the file is left as it was."""
+def test_every_bit_flip_is_detected() -> None:
+    """Any bit flip is reported with its file and offset, and the file is not modified."""
     disk, path, _, ends = small_log()
     whole = bytes(disk.inode(path).content)
     for bit in range(ends[-1] * 8):
@@ -215,7 +215,7 @@ def test_no_flipped_bit_loses_a_record_in_silence() -> None:
 
 
 def test_flipped_bits_after_the_end_are_harmless() -> None:
-    """A flipped bit in space that was never written costs nothing."""
+    """A bit flip in unwritten space has no effect."""
     disk, path, entries, ends = small_log()
     for bit in range(ends[-1] * 8, (ends[-1] + 64) * 8):
         damaged = disk.clone()
@@ -224,7 +224,7 @@ def test_flipped_bits_after_the_end_are_harmless() -> None:
 
 
 def test_a_sector_lost_before_the_last_record_is_refused() -> None:
-    """Zeros where a record was, with a good record after them, are damage and not a torn tail."""
+    """A zeroed record followed by a valid one is corruption, not a torn tail."""
     disk, path, _, ends = small_log()
     damaged = disk.clone()
     damaged.inode(path).content[ends[3] - 200 : ends[3]] = bytes(200)
@@ -243,8 +243,8 @@ def many_segments() -> tuple[SimulatedDisk, list[Path]]:
     return disk, paths
 
 
-def test_a_missing_segment_is_refused_by_name() -> None:
-    """A log of which a segment in the middle is missing is refused, and the segment is named."""
+def test_missing_segment_is_named() -> None:
+    """Recovery fails and names a segment missing from the middle of the log."""
     disk, paths = many_segments()
     disk.remove(paths[1])
     with pytest.raises(LogCorrupt, match=paths[1].name):
@@ -252,21 +252,21 @@ def test_a_missing_segment_is_refused_by_name() -> None:
 
 
 def test_a_missing_first_segment_is_refused() -> None:
-    """A log that begins after the snapshot's next entry is refused, and the missing entries are named."""
+    """Recovery fails and names the entries missing between the snapshot and the log."""
     disk, paths = many_segments()
     disk.remove(paths[0])
     with pytest.raises(LogCorrupt, match=r"entries 2 to \d+, after the snapshot, are missing"):
         make_log(disk).recover(1)
 
 
-def test_a_lost_log_beside_a_snapshot_is_refused() -> None:
-    """A snapshot without any log is refused: the vote would be forgotten with it."""
+def test_snapshot_without_log_is_refused() -> None:
+    """A snapshot without a log is refused, because the vote has been lost."""
     with pytest.raises(LogCorrupt, match="no segment"):
         make_log(make_disk()).recover(500)
 
 
-def test_a_segment_that_ends_early_before_another_is_refused() -> None:
-    """A segment that is cut in the middle of a record, with others after it, is refused by name."""
+def test_truncated_earlier_segment_is_refused() -> None:
+    """Recovery fails and names a truncated segment that is not the last."""
     disk, paths = many_segments()
     content = disk.inode(paths[0]).content
     del content[len(content) // 2 :]
@@ -275,7 +275,7 @@ def test_a_segment_that_ends_early_before_another_is_refused() -> None:
 
 
 def test_a_vote_lost_at_the_end_of_a_segment_is_noticed() -> None:
-    """A whole record that is missing at the end of a segment is noticed by its number, also when it held no entry."""
+    """Sequence numbers reveal a record missing from the end of a segment, even one without entries."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -302,15 +302,15 @@ def test_records_moved_between_files_are_refused() -> None:
         make_log(damaged).recover(1)
 
 
-def test_a_log_of_another_key_is_refused() -> None:
-    """A log cannot be read with a key that did not write it, and the error names the key that is needed."""
+def test_wrong_key_is_refused() -> None:
+    """A log cannot be read with the wrong key, and the error names the required one."""
     disk, _, _, _ = small_log()
     with pytest.raises(DataKeyError, match=f"needs data key {KEYS.current_id.hex()}"):
         make_log(disk, Keyring.generate()).recover(1)
 
 
-def test_nothing_is_on_disk_in_clear() -> None:
-    """No part of an entry's data can be found in the files."""
+def test_log_is_encrypted() -> None:
+    """Entry data does not appear in plaintext on disk."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -319,8 +319,8 @@ def test_nothing_is_on_disk_in_clear() -> None:
         assert b"correct horse" not in disk.read(FOLDER / name)
 
 
-def test_a_later_entry_replaces_those_from_its_index_on() -> None:
-    """An entry written at an index that exists replaces that entry and all after it, also once recovered."""
+def test_rewritten_index_replaces_suffix() -> None:
+    """An entry at an existing index replaces the log from that index onwards."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -329,8 +329,8 @@ def test_a_later_entry_replaces_those_from_its_index_on() -> None:
     assert make_log(disk).recover(1).entries == (entry(2), entry(3, term=2))
 
 
-def test_a_received_snapshot_voids_every_entry_before_it() -> None:
-    """After the mark of a received snapshot nothing written before it comes back, also what lies beyond its index."""
+def test_received_snapshot_resets_log() -> None:
+    """A snapshot mark discards all entries written before it, even those with a higher index."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -345,7 +345,7 @@ def test_a_received_snapshot_voids_every_entry_before_it() -> None:
 
 
 def test_a_gap_is_refused() -> None:
-    """Entries that are missing between two that are there are noticed and named."""
+    """Recovery fails and names the entries missing from the middle of the log."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -356,7 +356,7 @@ def test_a_gap_is_refused() -> None:
 
 
 def test_a_large_append_is_split_into_batches() -> None:
-    """Entries that are more than one batch may hold are written as several, and are recovered whole and in order."""
+    """An append larger than one batch is split and recovered completely."""
     disk = make_disk()
     log = make_log(disk)
     log.recover(1)
@@ -367,9 +367,9 @@ def test_a_large_append_is_split_into_batches() -> None:
 
 
 class FollowerWriter:
-    """Writes what a follower's log meets: batches, conflicting suffixes that are replaced, received snapshots.
+    """Writes a follower's workload: appends, replaced suffixes and received snapshots.
 
-    `states` has the exact state, (snapshot index, entries, hard state), after every append, the first being empty.
+    `states` holds (snapshot index, entries, hard state) for the empty log and after each append.
     """
 
     def __init__(self) -> None:
@@ -405,7 +405,7 @@ class FollowerWriter:
             self.acknowledged = len(self.states) - 1
 
     def check(self, disk: SimulatedDisk, *, at_least: int | None = None) -> HardState:
-        """What is recovered is one of the states, with all that was acknowledged."""
+        """Checks that recovery returns a recorded state that includes all acknowledged appends."""
         log = make_log(disk)
         contents = log.read()
         snapshot_index = contents.received.index if contents.received else 1
@@ -417,8 +417,8 @@ class FollowerWriter:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_power_loss_in_a_followers_log_leaves_an_exact_state(seed: int) -> None:
-    """Whatever operation power is lost in while suffixes are replaced and snapshots received, the state is exact."""
+def test_follower_log_survives_power_loss(seed: int) -> None:
+    """A power loss while replacing suffixes or receiving snapshots leaves a consistent state."""
     disk, writer = make_disk(), FollowerWriter()
     log = make_log(disk)
     log.recover(1)
@@ -435,7 +435,7 @@ def test_power_loss_in_a_followers_log_leaves_an_exact_state(seed: int) -> None:
 
 
 def follower_segment() -> tuple[SimulatedDisk, Path, FollowerWriter]:
-    """One segment with replaced suffixes and a received snapshot."""
+    """Writes one segment with replaced suffixes and a received snapshot."""
     disk, writer = make_disk(), FollowerWriter()
     log = make_log(disk)
     log.recover(1)
@@ -446,8 +446,8 @@ def follower_segment() -> tuple[SimulatedDisk, Path, FollowerWriter]:
     return disk, FOLDER / names[0], writer
 
 
-def test_every_cut_of_a_followers_log_recovers_an_exact_state() -> None:
-    """Wherever a log with replaced suffixes and marks is cut, the state after some append comes back, exactly."""
+def test_truncated_follower_log_is_consistent() -> None:
+    """A follower's log truncated at any offset recovers to the state after some append."""
     disk, path, writer = follower_segment()
     whole = bytes(disk.inode(path).content)
     found = set()
@@ -459,8 +459,8 @@ def test_every_cut_of_a_followers_log_recovers_an_exact_state() -> None:
     assert len(found) > 3
 
 
-def test_no_flipped_bit_of_a_followers_log_passes() -> None:
-    """Any flipped bit of a log with replaced suffixes and marks is refused by file and place."""
+def test_bit_flips_in_follower_log_are_detected() -> None:
+    """A bit flip in a follower's log is reported with its file."""
     disk, path, _ = follower_segment()
     whole = bytes(disk.inode(path).content)
     for bit in range(0, len(whole.rstrip(b"\0")) * 8, 3):
@@ -475,7 +475,7 @@ def test_no_flipped_bit_of_a_followers_log_passes() -> None:
 
 
 def test_release_keeps_every_entry_after_the_index() -> None:
-    """Releasing removes segments, but none with an entry after the index; the hard state outlives them."""
+    """Releasing segments keeps the hard state and all entries after the index."""
     whole, writer = make_disk(), Writer()
     log = make_log(whole)
     log.recover(1)
@@ -495,7 +495,7 @@ def test_release_keeps_every_entry_after_the_index() -> None:
 
 
 def test_power_loss_while_releasing_leaves_no_gap() -> None:
-    """Whenever power is lost while several segments are removed, those that are left can be recovered."""
+    """The log is recoverable after a power loss at any point while segments are removed."""
     whole, writer = make_disk(), Writer()
     log = make_log(whole)
     log.recover(1)

@@ -1,4 +1,4 @@
-"""Founding a cluster is all or nothing."""
+"""Tests for bootstrapping a cluster."""
 
 import random
 from pathlib import Path
@@ -15,8 +15,8 @@ FOLDER = Path("/state/raft")
 MEMBER = Member(77, "node-1", "192.0.2.7:2377")
 
 
-def test_power_loss_while_founding_leaves_a_cluster_or_none() -> None:
-    """Whenever power is lost, the folder holds a whole cluster of one member, or founding can be repeated."""
+def test_bootstrap_is_atomic() -> None:
+    """After a power loss, the bootstrap is either complete or can be repeated."""
     for at in range(1, 60):
         disk = SimulatedDisk(power_loss_at=at)
         try:

@@ -1,4 +1,4 @@
-"""A manager that is killed at any moment loses nothing that it acknowledged."""
+"""A manager loses no acknowledged writes when it is killed."""
 
 import asyncio
 import random
@@ -20,8 +20,8 @@ KILLS = 12
 MEMBER = Member(1, "node-1")
 
 
-def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
-    """After many kills at random moments every acknowledged command is there, once, in its writer's order."""
+def test_sigkill_keeps_acknowledged_writes(tmp_path: Path) -> None:
+    """After repeated random kills, every acknowledged command is present once and in order."""
     folder = tmp_path / "raft"
     found_cluster(folder, MEMBER)
     seed = time.time_ns()
@@ -43,7 +43,7 @@ def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
 
 
 def kill_after(folder: Path, run: int, delay_s: float) -> str:
-    """Start the writer, kill it so long after it was ready, and return what it printed."""
+    """Starts the writer, kills it `delay_s` after it is ready, and returns its output."""
     script = Path(__file__).with_name("killed_writer.py")
     output = folder.parent / f"output-{run}"
     with output.open("w") as stream:
@@ -61,7 +61,7 @@ def kill_after(folder: Path, run: int, delay_s: float) -> str:
 
 
 async def read_back(folder: Path) -> list[str]:
-    """The commands in the log, in order."""
+    """Returns the commands in the log."""
     machine = CountingMachine()
     engine = ReplicatedEngine(folder, machine)
     await engine.start()

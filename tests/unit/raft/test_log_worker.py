@@ -1,4 +1,4 @@
-"""The thread that writes the log, and when the event loop writes instead."""
+"""Tests for the log worker and its inline fast path."""
 
 import asyncio
 import threading
@@ -8,7 +8,7 @@ from orch_raft.log_worker import _QUICK_S, _TRUSTED_AFTER_JOBS, LogWorker
 
 
 async def in_thread(worker: LogWorker, *, slow: bool = False) -> bool:
-    """Do one brief job; whether a thread of its own did it."""
+    """Runs a brief job and returns whether it ran in the worker thread."""
     done: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     def job() -> str:
@@ -23,15 +23,15 @@ async def in_thread(worker: LogWorker, *, slow: bool = False) -> bool:
 
 
 async def learn(worker: LogWorker) -> None:
-    """Let the worker see that the disk is quick; bounded, as a busy machine may be slow a few times."""
+    """Runs fast jobs until one runs inline. This can take several attempts on a busy machine."""
     for _ in range(50 * _TRUSTED_AFTER_JOBS):
         if not await in_thread(worker):
             return
     raise AssertionError("never done on the loop")
 
 
-def test_a_brief_job_is_done_on_the_loop_once_the_disk_was_quick_often_enough() -> None:
-    """The first jobs go to the thread, those after a row of quick ones do not."""
+def test_brief_jobs_run_inline_on_fast_disk() -> None:
+    """Brief jobs run inline only after a series of fast jobs."""
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
@@ -42,8 +42,8 @@ def test_a_brief_job_is_done_on_the_loop_once_the_disk_was_quick_often_enough() 
     asyncio.run(scenario())
 
 
-def test_one_slow_job_sends_those_after_it_to_the_thread() -> None:
-    """A disk that has become slow holds up the event loop once, not again and again."""
+def test_slow_job_disables_inline_path() -> None:
+    """A disk that becomes slow blocks the event loop only once."""
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
@@ -55,8 +55,8 @@ def test_one_slow_job_sends_those_after_it_to_the_thread() -> None:
     asyncio.run(scenario())
 
 
-def test_a_brief_job_never_overtakes_one_that_the_thread_has() -> None:
-    """Jobs are done in the order in which they were submitted, wherever they are done."""
+def test_jobs_run_in_order() -> None:
+    """A brief job never overtakes a job in the thread."""
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
@@ -80,8 +80,8 @@ def test_a_brief_job_never_overtakes_one_that_the_thread_has() -> None:
     asyncio.run(scenario())
 
 
-def test_what_goes_wrong_on_the_loop_is_reported_as_from_the_thread() -> None:
-    """The error of a brief job reaches who waits for it, and nobody else."""
+def test_inline_error_reaches_callback() -> None:
+    """The error of an inline job is passed to its callback instead of being raised."""
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")

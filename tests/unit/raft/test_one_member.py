@@ -1,4 +1,4 @@
-"""The engine with one member: what its callers may rely on."""
+"""Tests for a single-member engine."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -45,7 +45,7 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
 
 
 def test_an_acknowledged_proposal_is_applied_and_survives_a_restart(bench: Bench) -> None:
-    """A proposal returns once applied, with its index, term and result, and is there again after a restart."""
+    """A proposal returns its index, term and result, and is replayed after a restart."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -69,7 +69,7 @@ def test_an_acknowledged_proposal_is_applied_and_survives_a_restart(bench: Bench
 
 
 def test_many_writers_share_a_sync(bench: Bench) -> None:
-    """Proposals that arrive while a batch is synced are written together, in the order in which they were made."""
+    """Proposals that arrive during a sync are written as one batch, in order."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -90,7 +90,7 @@ def test_many_writers_share_a_sync(bench: Bench) -> None:
 
 
 def test_nothing_is_acknowledged_before_its_sync(bench: Bench) -> None:
-    """While the sync is under way the proposal is neither acknowledged nor applied."""
+    """A proposal is neither acknowledged nor applied until its sync completes."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -109,7 +109,7 @@ def test_nothing_is_acknowledged_before_its_sync(bench: Bench) -> None:
 
 
 def test_a_failed_sync_stops_the_engine(bench: Bench) -> None:
-    """After a failed sync the write in flight is of unknown outcome, no more are taken, and the process must stop."""
+    """A failed sync is fatal: the current write has an unknown outcome and later ones are refused."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -145,8 +145,8 @@ def test_a_failed_sync_stops_the_engine(bench: Bench) -> None:
     run(body)
 
 
-def test_a_proposal_that_takes_too_long_is_of_unknown_outcome(bench: Bench) -> None:
-    """A time-out says that the outcome is unknown; the entry may be applied all the same."""
+def test_timeout_has_unknown_outcome(bench: Bench) -> None:
+    """A proposal that times out has an unknown outcome and may still be applied."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -163,8 +163,8 @@ def test_a_proposal_that_takes_too_long_is_of_unknown_outcome(bench: Bench) -> N
     run(body)
 
 
-def test_a_proposal_whose_caller_gave_up_before_it_was_written_is_dropped(bench: Bench) -> None:
-    """A caller that is cancelled while its proposal still waits leaves nothing behind."""
+def test_cancelled_proposal_is_dropped(bench: Bench) -> None:
+    """A proposal cancelled while it is queued is never written."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -184,8 +184,8 @@ def test_a_proposal_whose_caller_gave_up_before_it_was_written_is_dropped(bench:
     run(body)
 
 
-def test_proposals_are_bounded_in_size_and_number(bench: Bench) -> None:
-    """A proposal over the limit, and one more than may wait, are refused before anything is written."""
+def test_proposal_limits(bench: Bench) -> None:
+    """Proposals beyond the size or queue limit are refused."""
 
     async def body() -> None:
         engine = bench.engine(EngineOptions(max_waiting_proposals=3))
@@ -208,7 +208,7 @@ def test_proposals_are_bounded_in_size_and_number(bench: Bench) -> None:
 
 
 def test_a_state_machine_that_raises_stops_the_engine(bench: Bench) -> None:
-    """An entry that cannot be applied is fatal: skipping it would make members differ."""
+    """An entry that cannot be applied is fatal, because skipping it would make members diverge."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -225,7 +225,7 @@ def test_a_state_machine_that_raises_stops_the_engine(bench: Bench) -> None:
 
 
 def test_leadership_is_announced_after_every_entry_was_applied(bench: Bench) -> None:
-    """Who watches leadership hears of it when the whole log is applied, and hears when it ends."""
+    """Watchers are notified once the whole log is applied, and again when leadership ends."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -254,8 +254,8 @@ def test_leadership_is_announced_after_every_entry_was_applied(bench: Bench) -> 
     run(body)
 
 
-def test_terms_only_grow(bench: Bench) -> None:
-    """Each start begins a new term, also when nothing was proposed in the one before."""
+def test_term_increases_on_restart(bench: Bench) -> None:
+    """Every restart starts a new term, even if nothing was proposed."""
 
     async def body() -> None:
         terms = []
@@ -269,8 +269,8 @@ def test_terms_only_grow(bench: Bench) -> None:
     run(body)
 
 
-def test_snapshots_bound_the_log(bench: Bench) -> None:
-    """After a snapshot old segments go, and a restart gives the same state from the snapshot and what follows."""
+def test_snapshots_compact_log(bench: Bench) -> None:
+    """Snapshots remove old segments, and a restart restores the same state."""
     options = EngineOptions(
         max_proposal_bytes=4096,
         max_batch_bytes=8192,
@@ -307,8 +307,8 @@ def test_snapshots_bound_the_log(bench: Bench) -> None:
     run(body)
 
 
-def test_large_entries_bring_a_snapshot_forward(bench: Bench) -> None:
-    """A snapshot is due after so many bytes, however few the entries."""
+def test_large_entries_trigger_snapshot(bench: Bench) -> None:
+    """The byte threshold triggers a snapshot regardless of the number of entries."""
 
     async def body() -> None:
         engine = bench.engine(EngineOptions(snapshot_every_bytes=4 * 1024 * 1024))
@@ -321,8 +321,8 @@ def test_large_entries_bring_a_snapshot_forward(bench: Bench) -> None:
     run(body)
 
 
-def test_a_snapshot_that_fails_costs_nothing(bench: Bench) -> None:
-    """When a snapshot cannot be written the log is kept and the engine goes on."""
+def test_failed_snapshot_loses_nothing(bench: Bench) -> None:
+    """If a snapshot cannot be written, the engine keeps its log and continues."""
 
     async def body() -> None:
         engine = bench.engine(EngineOptions(snapshot_every_entries=10))
@@ -341,8 +341,8 @@ def test_a_snapshot_that_fails_costs_nothing(bench: Bench) -> None:
     run(body)
 
 
-def test_a_read_barrier_covers_what_was_acknowledged(bench: Bench) -> None:
-    """A read barrier returns an index that every acknowledged proposal is at or below, applied here."""
+def test_read_barrier_covers_acknowledged_writes(bench: Bench) -> None:
+    """The index of a read barrier covers every acknowledged proposal."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -356,8 +356,8 @@ def test_a_read_barrier_covers_what_was_acknowledged(bench: Bench) -> None:
     run(body)
 
 
-def test_one_process_works_in_a_folder(bench: Bench) -> None:
-    """A second engine over the same folder is refused while the first runs, and not after."""
+def test_directory_is_locked(bench: Bench) -> None:
+    """A second engine cannot open the directory until the first has stopped."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -372,8 +372,8 @@ def test_one_process_works_in_a_folder(bench: Bench) -> None:
     run(body)
 
 
-def test_a_cluster_is_founded_once_and_on_purpose(tmp_path: Path) -> None:
-    """An empty folder is not taken for a new cluster, and a founded one cannot be founded again."""
+def test_bootstrap_is_explicit(tmp_path: Path) -> None:
+    """An empty directory is not treated as a new cluster, and a bootstrap cannot be repeated."""
     folder = tmp_path / "raft"
 
     async def body() -> None:
@@ -388,8 +388,8 @@ def test_a_cluster_is_founded_once_and_on_purpose(tmp_path: Path) -> None:
         found_cluster(folder, MEMBER)
 
 
-def test_a_lost_snapshot_is_not_taken_for_an_empty_folder(bench: Bench) -> None:
-    """A folder whose snapshot is gone, but whose log is there, is refused as damaged."""
+def test_missing_snapshot_is_corruption(bench: Bench) -> None:
+    """A directory with a log but no snapshot is reported as corrupt."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -403,8 +403,8 @@ def test_a_lost_snapshot_is_not_taken_for_an_empty_folder(bench: Bench) -> None:
     run(body)
 
 
-def test_the_data_key_is_guarded(bench: Bench) -> None:
-    """The key file is for its owner alone; one that others may read, or that is missing, is refused with what to do."""
+def test_key_file_is_validated(bench: Bench) -> None:
+    """The key file is owner-only. An exposed, malformed, missing or empty one is refused."""
     key = bench.folder / "data.key"
     assert key.stat().st_mode & 0o777 == 0o600
 
@@ -433,7 +433,7 @@ def test_the_data_key_is_guarded(bench: Bench) -> None:
 
 
 def test_the_only_voter_stays(bench: Bench) -> None:
-    """Removing the only voter, and handing leadership to nobody, are refused with the reason, and change nothing."""
+    """Removing or demoting the only voter is refused, as is a transfer to an unknown member."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -449,8 +449,8 @@ def test_the_only_voter_stays(bench: Bench) -> None:
     run(body)
 
 
-def test_stop_finishes_the_write_under_way_and_refuses_the_rest(bench: Bench) -> None:
-    """A stop acknowledges what is being written, and what still waits was never written."""
+def test_stop_finishes_current_write(bench: Bench) -> None:
+    """Stopping completes the current write and refuses the queued ones."""
 
     async def body() -> None:
         engine = bench.engine()
@@ -477,8 +477,8 @@ def test_stop_finishes_the_write_under_way_and_refuses_the_rest(bench: Bench) ->
     run(body)
 
 
-def test_options_that_cannot_work_are_refused() -> None:
-    """A segment smaller than a batch, or a batch smaller than a proposal, is an error at once."""
+def test_invalid_options_are_refused() -> None:
+    """Inconsistent or out-of-range options raise ValueError."""
     with pytest.raises(ValueError, match="segment_bytes must be at least"):
         EngineOptions(segment_bytes=1024 * 1024)
     with pytest.raises(ValueError, match="max_batch_bytes must be at least"):

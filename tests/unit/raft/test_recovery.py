@@ -1,4 +1,4 @@
-"""A member that goes on alone after the others are lost for good."""
+"""Tests for `force_new_cluster`, which recovers from a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OTHERS = (Member(2, "two", "10.0.0.2:2377"), Member(3, "three", "10.0.0.3:2377")
 
 
 class Journal:
-    """A state machine that is the list of what was applied."""
+    """A state machine that records the applied commands."""
 
     def __init__(self) -> None:
         self.applied: list[bytes] = []
@@ -42,7 +42,7 @@ def change(index: int, action: MembershipAction, member: Member) -> Entry:
 
 
 def a_member_of_three(folder: Path, *, unlock_key: bytes | None = None) -> None:
-    """A state folder whose log has two other voters, a committed write and one that was not committed."""
+    """Creates a state directory with two other voters, one committed write and one uncommitted write."""
     found_cluster(folder, OWN, unlock_key=unlock_key)
     entries: list[Entry] = []
     for member in OTHERS:
@@ -56,7 +56,7 @@ def a_member_of_three(folder: Path, *, unlock_key: bytes | None = None) -> None:
 
 
 def serve(folder: Path, unlock_key: bytes | None = None) -> tuple[EngineStatus, list[bytes]]:
-    """Starts the member without anybody to talk to, writes once, and returns what it is and has."""
+    """Starts the member alone, writes once, and returns its status and applied commands."""
 
     async def story() -> tuple[EngineStatus, list[bytes]]:
         journal = Journal()
@@ -70,8 +70,8 @@ def serve(folder: Path, unlock_key: bytes | None = None) -> tuple[EngineStatus, 
     return asyncio.run(story())
 
 
-def test_it_serves_alone_with_everything_it_has(tmp_path: Path) -> None:
-    """It elects itself, has every entry of its log, takes writes, and the others' ids are never used again."""
+def test_survivor_keeps_whole_log(tmp_path: Path) -> None:
+    """The survivor elects itself, applies its whole log, accepts writes and retires the other IDs."""
     a_member_of_three(tmp_path)
     assert force_new_cluster(tmp_path) == OTHERS
     status, applied = serve(tmp_path)
@@ -81,16 +81,16 @@ def test_it_serves_alone_with_everything_it_has(tmp_path: Path) -> None:
     assert status.term > 2
 
 
-def test_twice_is_as_once(tmp_path: Path) -> None:
-    """A recovery that is repeated changes nothing more."""
+def test_recovery_is_idempotent(tmp_path: Path) -> None:
+    """A second recovery changes nothing."""
     a_member_of_three(tmp_path)
     force_new_cluster(tmp_path)
     assert force_new_cluster(tmp_path) == ()
     assert [member.raft_id for member in serve(tmp_path)[0].members] == [1]
 
 
-def test_a_learner_that_is_left_votes_from_then_on(tmp_path: Path) -> None:
-    """Also a manager that was not caught up yet can go on alone, with what it has."""
+def test_surviving_learner_is_promoted(tmp_path: Path) -> None:
+    """A surviving learner becomes the only voter."""
     a_member_of_three(tmp_path)
     storage, _ = open_storage(tmp_path, options=EngineOptions(), observer=Observer())
     storage.log.append([change(8, MembershipAction.DEMOTE, OWN)], HardState(2, 1, 8))
@@ -100,15 +100,15 @@ def test_a_learner_that_is_left_votes_from_then_on(tmp_path: Path) -> None:
     assert member.suffrage is Suffrage.VOTER
 
 
-def test_a_joiner_without_state_cannot_go_on(tmp_path: Path) -> None:
-    """Who never received the cluster's state has nothing to go on with, and says so."""
+def test_empty_joiner_cannot_recover(tmp_path: Path) -> None:
+    """Recovery fails for a member that never received the cluster state."""
     prepare_joiner(tmp_path, 9)
     with pytest.raises(MembershipError, match="restore a backup"):
         force_new_cluster(tmp_path)
 
 
 def test_a_sealed_state_needs_its_key(tmp_path: Path) -> None:
-    """Recovery opens no lock: without the key nothing is read, with it the member goes on."""
+    """Recovering a sealed directory requires the unlock key."""
     a_member_of_three(tmp_path, unlock_key=b"k" * 32)
     with pytest.raises(StateLocked):
         force_new_cluster(tmp_path)

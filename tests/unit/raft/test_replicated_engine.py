@@ -1,4 +1,4 @@
-"""The engine with several members: what its callers may rely on. Real disks, a network in memory."""
+"""Tests for a multi-member engine, with real disks and an in-memory network."""
 
 import asyncio
 import random
@@ -43,7 +43,7 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
 
 
 async def until(condition: Callable[[], bool], what: str) -> None:
-    """Wait, with a deadline, until something is true."""
+    """Polls a condition until it holds or the deadline passes."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
             while not condition():  # noqa: ASYNC110  # a test looks from outside
@@ -53,7 +53,7 @@ async def until(condition: Callable[[], bool], what: str) -> None:
 
 
 class Cluster:
-    """Engines by raft id, each in a folder of its own."""
+    """Engines by Raft ID, each with its own directory."""
 
     def __init__(self, folder: Path, options: EngineOptions = OPTIONS) -> None:
         self.folder = folder
@@ -63,11 +63,11 @@ class Cluster:
         self.machines: dict[int, CountingMachine] = {}
 
     def path(self, raft_id: int) -> Path:
-        """A member's state folder."""
+        """Returns a member's state directory."""
         return self.folder / f"member-{raft_id}"
 
     def make(self, raft_id: int, observer: Observer | None = None) -> ReplicatedEngine:
-        """A new engine over a member's folder."""
+        """Creates an engine for a member's directory."""
         self.machines[raft_id] = CountingMachine()
         self.engines[raft_id] = ReplicatedEngine(
             self.path(raft_id),
@@ -80,14 +80,14 @@ class Cluster:
         return self.engines[raft_id]
 
     async def grow(self, count: int) -> None:
-        """Found a cluster and let others join, as learners first."""
+        """Bootstraps a cluster and grows it to `count` members."""
         found_cluster(self.path(1), Member(1, "node-1", "memory:1"))
         await self.make(1).start()
         for raft_id in range(2, count + 1):
             await self.join(raft_id)
 
     async def join(self, raft_id: int) -> None:
-        """Let a member join and become a voter."""
+        """Adds a learner and promotes it once it has caught up."""
         member = Member(raft_id, f"node-{raft_id}", f"memory:{raft_id}")
         prepare_joiner(self.path(raft_id), raft_id)
         await self.make(raft_id).start()
@@ -99,7 +99,7 @@ class Cluster:
         await leader.change_membership(MembershipChange(MembershipAction.PROMOTE, member), timeout_s=TIMEOUT_S)
 
     async def leader(self) -> ReplicatedEngine:
-        """The engine that leads, and can act, waited for."""
+        """Waits for a single reachable leader and returns it."""
         found: list[ReplicatedEngine] = []
 
         def look() -> bool:
@@ -114,12 +114,12 @@ class Cluster:
         return found[0]
 
     async def agree(self, *raft_ids: int) -> None:
-        """Wait until members have applied the same commands."""
+        """Waits until the members have applied the same commands."""
         machines = [self.machines[raft_id] for raft_id in raft_ids or self.engines]
         await until(lambda: all(each.commands == machines[0].commands for each in machines), "all have the same")
 
     async def stop(self) -> None:
-        """Stop all."""
+        """Stops all engines."""
         for engine in self.engines.values():
             await engine.stop()
 
@@ -129,8 +129,8 @@ def cluster(tmp_path: Path) -> Cluster:
     return Cluster(tmp_path)
 
 
-def test_members_join_and_apply_the_same(cluster: Cluster) -> None:
-    """Members that join hold the founder's state, then every command, in one order; a restart brings all back."""
+def test_members_join_and_converge(cluster: Cluster) -> None:
+    """Joining members apply all earlier and later commands in order, and keep them across a restart."""
 
     async def body() -> None:
         await cluster.grow(1)
@@ -154,7 +154,7 @@ def test_members_join_and_apply_the_same(cluster: Cluster) -> None:
 
 
 def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> None:
-    """When the leader is cut off another takes over with all that was acknowledged; the old one follows once back."""
+    """An isolated leader is replaced without losing acknowledged writes, and rejoins as a follower."""
 
     async def body() -> None:
         await cluster.grow(3)
@@ -180,8 +180,8 @@ def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> None:
     run(body)
 
 
-def test_a_member_that_was_away_for_long_gets_a_snapshot(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    """A member behind the compacted log installs a snapshot, even if the first try fails, and logs and counts it."""
+def test_lagging_member_installs_snapshot(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    """A lagging member installs a snapshot despite a failed first attempt, and logs and counts it."""
     caplog.set_level("INFO", logs.ROOT)
     metrics = ManagerMetrics()
 
@@ -214,7 +214,7 @@ def test_a_member_that_was_away_for_long_gets_a_snapshot(cluster: Cluster, caplo
 
 
 def test_reads_are_linearizable_on_every_member(cluster: Cluster) -> None:
-    """After a read barrier any member has applied all that was acknowledged before; one that is cut off refuses."""
+    """A read barrier on any member covers all acknowledged writes. It fails on an isolated member."""
 
     async def body() -> None:
         await cluster.grow(3)
@@ -234,8 +234,8 @@ def test_reads_are_linearizable_on_every_member(cluster: Cluster) -> None:
     run(body)
 
 
-def test_leadership_is_handed_over(cluster: Cluster) -> None:
-    """A transfer makes the named voter lead at once, loses no write, and is refused for who cannot take over."""
+def test_leadership_transfer(cluster: Cluster) -> None:
+    """A transfer makes the target the leader without losing writes. An invalid target is refused."""
 
     async def body() -> None:
         await cluster.grow(3)
@@ -257,8 +257,8 @@ def test_leadership_is_handed_over(cluster: Cluster) -> None:
     run(body)
 
 
-def test_a_leader_that_stops_hands_over_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader that is stopped in an orderly way is followed by another without waiting for an election timeout."""
+def test_stopping_leader_transfers_leadership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader that stops gracefully is replaced without an election timeout."""
     # No election timeout expires during the test, so only a handover can produce a new leader.
     cluster = Cluster(tmp_path, replace(OPTIONS, election_ms=60_000))
 
@@ -275,8 +275,8 @@ def test_a_leader_that_stops_hands_over_first(tmp_path: Path, monkeypatch: pytes
     run(body)
 
 
-def test_a_removed_member_ends(cluster: Cluster) -> None:
-    """A member that was removed stops for good and says why; the others go on without it, and its id stays unusable."""
+def test_removed_member_stops(cluster: Cluster) -> None:
+    """A removed member stops with an explanation, the others continue, and its ID cannot be reused."""
 
     async def body() -> None:
         await cluster.grow(3)
@@ -296,7 +296,7 @@ def test_a_removed_member_ends(cluster: Cluster) -> None:
 
 
 def test_a_leader_can_remove_itself(cluster: Cluster) -> None:
-    """A leader that is removed commits that, steps down and ends; another leads the rest."""
+    """A leader commits its own removal and stops, and another member takes over."""
 
     async def body() -> None:
         await cluster.grow(3)
@@ -317,7 +317,7 @@ def test_a_leader_can_remove_itself(cluster: Cluster) -> None:
 
 
 def test_a_joiner_does_not_lead_by_itself(cluster: Cluster) -> None:
-    """A member that waits for its first snapshot never campaigns, refuses writes, and is the same after a restart."""
+    """A member without a snapshot never campaigns and refuses writes, even after a restart."""
 
     async def body() -> None:
         prepare_joiner(cluster.path(7), 7)

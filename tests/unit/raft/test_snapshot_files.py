@@ -1,4 +1,4 @@
-"""Snapshots on disk are whole or refused, whatever happens while they are written."""
+"""Snapshot files are written atomically, and corruption is detected."""
 
 import random
 from pathlib import Path
@@ -54,7 +54,7 @@ def load(disk: SimulatedDisk, keys: Keyring = KEYS) -> tuple[SnapshotMeta, bytes
 
 
 def test_a_snapshot_reads_back_as_written() -> None:
-    """State, index, term and membership come back as they were, and only the newest snapshot is kept."""
+    """The state and metadata read back unchanged, and only the latest snapshot is kept."""
     disk = make_disk()
     save(disk, 10)
     save(disk, 300)
@@ -64,7 +64,7 @@ def test_a_snapshot_reads_back_as_written() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 257, 512])
 def test_any_size_of_state_reads_back(size: int) -> None:
-    """States at and around the size of a chunk come back whole, also when read byte by byte."""
+    """States of around the chunk size read back intact, one byte at a time."""
     disk = make_disk()
     data = random.Random(size).randbytes(size)
     snapshots(disk).save(SnapshotMeta(5, 1, MEMBERSHIP), writes(data))
@@ -72,8 +72,8 @@ def test_any_size_of_state_reads_back(size: int) -> None:
     assert b"".join(iter(lambda: stream.read(1), b"")) == data
 
 
-def test_power_loss_while_saving_leaves_the_old_or_the_new() -> None:
-    """Whenever power is lost while a snapshot is saved, the old one or the whole new one is found."""
+def test_save_is_atomic() -> None:
+    """A power loss during a save leaves either the old snapshot or the complete new one."""
     for at in range(1, 200):
         disk = make_disk()
         save(disk, 10)
@@ -98,8 +98,8 @@ def test_power_loss_while_saving_leaves_the_old_or_the_new() -> None:
     pytest.fail("the save never came to its end")
 
 
-def test_a_disk_that_fails_while_saving_leaves_the_old_or_the_new() -> None:
-    """A save that fails says so, and can be repeated."""
+def test_failed_save_can_be_retried() -> None:
+    """A failed save raises an error, leaves a valid snapshot and can be retried."""
     for at in range(1, 200):
         disk = make_disk()
         save(disk, 10)
@@ -117,7 +117,7 @@ def test_a_disk_that_fails_while_saving_leaves_the_old_or_the_new() -> None:
 
 
 def test_every_flipped_bit_is_refused() -> None:
-    """A snapshot with any flipped bit is refused by file; none is restored with wrong content."""
+    """Any bit flip in a snapshot is reported with the file name."""
     disk = make_disk()
     save(disk, 10)
     (name,) = disk.list(FOLDER)
@@ -129,8 +129,8 @@ def test_every_flipped_bit_is_refused() -> None:
             load(damaged)
 
 
-def test_every_cut_is_refused() -> None:
-    """A snapshot cut short anywhere, also between two chunks, is refused."""
+def test_every_truncation_is_refused() -> None:
+    """A truncated snapshot is refused, even if it ends at a chunk boundary."""
     disk = make_disk()
     save(disk, 10)
     (name,) = disk.list(FOLDER)
@@ -142,8 +142,8 @@ def test_every_cut_is_refused() -> None:
             load(damaged)
 
 
-def test_a_snapshot_under_another_name_is_refused() -> None:
-    """A snapshot that was renamed, and so would claim another index, is refused."""
+def test_renamed_snapshot_is_refused() -> None:
+    """A snapshot whose name does not match its index is refused."""
     disk = make_disk()
     save(disk, 10)
     (name,) = disk.list(FOLDER)
@@ -160,8 +160,8 @@ def test_a_snapshot_needs_its_key() -> None:
         load(disk, Keyring.generate())
 
 
-def test_a_snapshot_is_not_on_disk_in_clear() -> None:
-    """Neither state nor membership can be read from the file."""
+def test_snapshot_is_encrypted() -> None:
+    """Neither the state nor the membership appears in plaintext."""
     disk = make_disk()
     snapshots(disk).save(SnapshotMeta(5, 1, MEMBERSHIP), writes(b"secret " * 99))
     (name,) = disk.list(FOLDER)

@@ -1,4 +1,4 @@
-"""A state folder is whole at every moment: snapshots that arrive, members that join, and what is left of lost ones."""
+"""Crash consistency of the state directory during joins and snapshot installation."""
 
 import random
 from pathlib import Path
@@ -54,7 +54,7 @@ def joiner(disk: SimulatedDisk) -> None:
 
 
 def member_with_a_long_log(disk: SimulatedDisk) -> None:
-    """A member whose log conflicts with the snapshot that it will receive, and is longer."""
+    """Creates a member whose log is longer than the test snapshot and conflicts with it."""
     found_cluster(FOLDER, Member(2, "node-2"), files=disk)
     storage, _ = opened(disk)
     storage.log.append([entry(index, 3) for index in range(2, 80)], HardState(3, 1, 1))
@@ -62,8 +62,8 @@ def member_with_a_long_log(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("begin", [joiner, member_with_a_long_log])
-def test_power_loss_while_a_snapshot_is_installed_leaves_the_old_or_the_new(begin: object) -> None:
-    """Whenever power is lost while a snapshot is received and installed, the state before it or all of it is there."""
+def test_snapshot_installation_is_atomic(begin: object) -> None:
+    """A power loss during installation leaves either the old state or the complete snapshot."""
     assert callable(begin)
     for at in range(1, 200):
         disk = SimulatedDisk()
@@ -95,7 +95,7 @@ def test_power_loss_while_a_snapshot_is_installed_leaves_the_old_or_the_new(begi
             assert storage.member.raft_id == 2
             names = after.list(FOLDER / "snapshots")
             assert all(name.endswith(".snap") for name in names)
-            # A second loss of power, now that everything was repaired, changes nothing.
+            # A second power loss after the repair changes nothing.
             again, recovered = opened(after.after_power_loss(random.Random(seed)))
             again.close()
             assert (recovered.snapshot, recovered.log) == (found.snapshot, found.log)
@@ -104,8 +104,8 @@ def test_power_loss_while_a_snapshot_is_installed_leaves_the_old_or_the_new(begi
     pytest.fail("the installation never came to its end")
 
 
-def test_power_loss_while_a_joiner_is_prepared_leaves_a_joiner_or_nothing() -> None:
-    """Whenever power is lost, the folder is a joiner's with its id, or preparing it can be repeated."""
+def test_prepare_joiner_is_atomic() -> None:
+    """After a power loss, the preparation is either complete or can be repeated."""
     for at in range(1, 60):
         disk = SimulatedDisk(power_loss_at=at)
         try:
@@ -128,8 +128,8 @@ def test_power_loss_while_a_joiner_is_prepared_leaves_a_joiner_or_nothing() -> N
     pytest.fail("the preparation never came to its end")
 
 
-def test_a_snapshot_that_is_not_wanted_leaves_nothing() -> None:
-    """A snapshot that arrived and was not installed is gone after the next start, and the state is as before."""
+def test_unused_snapshot_is_removed() -> None:
+    """A staged snapshot that was never installed is removed at the next start."""
     disk = SimulatedDisk()
     member_with_a_long_log(disk)
     storage, before = opened(disk)
@@ -146,7 +146,7 @@ def test_a_snapshot_that_is_not_wanted_leaves_nothing() -> None:
 
 
 def test_a_lost_received_snapshot_is_refused() -> None:
-    """A log that goes on from a received snapshot that is not there any more is refused, and the snapshot is named."""
+    """Recovery fails and names the snapshot if the log refers to one that is missing."""
     disk = SimulatedDisk()
     member_with_a_long_log(disk)
     storage, _ = opened(disk)
@@ -156,8 +156,8 @@ def test_a_lost_received_snapshot_is_refused() -> None:
         opened(disk)
 
 
-def test_a_member_that_lost_everything_is_no_joiner() -> None:
-    """A member whose snapshots and log are gone is refused as damaged: as a joiner it would have forgotten its vote."""
+def test_wiped_member_is_refused() -> None:
+    """A member that lost its snapshots and log is refused, because it has forgotten its vote."""
     disk = SimulatedDisk()
     joiner(disk)
     storage, _ = opened(disk)
@@ -171,8 +171,8 @@ def test_a_member_that_lost_everything_is_no_joiner() -> None:
         opened(disk)
 
 
-def test_a_damaged_member_file_is_refused() -> None:
-    """Any flipped bit in the file that says which member this is, is noticed."""
+def test_corrupt_member_file_is_refused() -> None:
+    """A bit flip in the member file never produces a wrong ID."""
     disk = SimulatedDisk()
     joiner(disk)
     whole = bytes(disk.inode(FOLDER / "member").content)
@@ -188,8 +188,8 @@ def test_a_damaged_member_file_is_refused() -> None:
             assert found == 2, "a bit that says nothing: kind of a space, case of a digit"
 
 
-def test_a_folder_of_an_older_version_is_taken_over() -> None:
-    """A folder without a member file, of a single manager, is understood, and has one from then on."""
+def test_legacy_directory_is_upgraded() -> None:
+    """A single-manager directory without a member file is opened and given one."""
     disk = SimulatedDisk()
     member_with_a_long_log(disk)
     disk.remove(FOLDER / "member")
@@ -200,8 +200,8 @@ def test_a_folder_of_an_older_version_is_taken_over() -> None:
     assert member_id(FOLDER, disk) == 2
 
 
-def test_an_empty_folder_is_nobodys() -> None:
-    """An empty folder is refused, and not taken for a new cluster or a joiner."""
+def test_empty_directory_is_refused() -> None:
+    """An empty directory is treated as neither a new cluster nor a joining member."""
     disk = SimulatedDisk()
     disk.make_folder(FOLDER)
     with pytest.raises(NotFounded):

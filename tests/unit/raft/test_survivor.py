@@ -1,4 +1,4 @@
-"""A manager goes on after the others were lost, as engine; a cluster begins with the state of another."""
+"""Disaster recovery with running engines: forcing a new cluster and restoring a backup."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -27,8 +27,8 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
-def test_one_member_goes_on_after_the_others_were_lost(tmp_path: Path) -> None:
-    """A survivor that is forced to go on has everything it had, leads alone, and tells the others that they are out."""
+def test_survivor_forms_new_cluster(tmp_path: Path) -> None:
+    """A survivor keeps its state, becomes the leader and notifies old members of their removal."""
 
     async def body() -> None:
         cluster = Cluster(tmp_path)
@@ -60,8 +60,8 @@ def test_one_member_goes_on_after_the_others_were_lost(tmp_path: Path) -> None:
     run(body)
 
 
-def test_a_cluster_can_begin_with_the_state_of_another(tmp_path: Path) -> None:
-    """A cluster founded with a state holds it, and counts indexes and terms on from there."""
+def test_bootstrap_from_backup(tmp_path: Path) -> None:
+    """A cluster bootstrapped from a backup has its state and continues its indexes and terms."""
 
     async def body() -> None:
         folder = tmp_path / "raft"

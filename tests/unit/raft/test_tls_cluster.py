@@ -44,7 +44,7 @@ async def until(condition: Callable[[], bool], what: str) -> None:
 
 
 class Cluster:
-    """Members by raft id; node ids are `node-<raft id>`."""
+    """Members by Raft ID. Node IDs are `node-<Raft ID>`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -92,7 +92,7 @@ class Cluster:
 
 
 def test_three_members_commit_over_tls(tmp_path: Path) -> None:
-    """Members that join over TLS commit together, one that was away catches up by a snapshot, reads are current."""
+    """Commits, catching up from a snapshot and linearizable reads all work over TLS."""
 
     async def body() -> None:
         cluster = Cluster(tmp_path)
@@ -118,7 +118,7 @@ def test_three_members_commit_over_tls(tmp_path: Path) -> None:
 
 
 def test_a_stopped_leader_is_replaced(tmp_path: Path) -> None:
-    """When the leader's process goes another leads with all that was acknowledged; the old one returns as follower."""
+    """A stopped leader is replaced without losing acknowledged writes, and rejoins as a follower."""
 
     async def body() -> None:
         cluster = Cluster(tmp_path)
@@ -139,8 +139,8 @@ def test_a_stopped_leader_is_replaced(tmp_path: Path) -> None:
     run(body)
 
 
-def test_a_manager_speaks_for_itself_alone(tmp_path: Path) -> None:
-    """Messages and snapshots that bear another member's id than the certificate's, or a worker's, are refused."""
+def test_impersonation_is_denied(tmp_path: Path) -> None:
+    """Messages and snapshots are denied if the certificate belongs to another node or to a worker."""
 
     async def body() -> None:
         cluster = Cluster(tmp_path)

@@ -1,4 +1,4 @@
-"""A leader whose event loop stands still again and again hands over, and not too often."""
+"""Tests for the watchdog that transfers leadership after repeated event loop stalls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _STALL_S = _OPTIONS.election_ms / 2000
 
 
 class Clock:
-    """Ticks, late or in time."""
+    """A fake clock that feeds ticks to a watchdog."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -32,16 +32,16 @@ class Clock:
         return self.watchdog.should_hand_over(self.now_s)
 
 
-def test_only_a_delay_that_endangers_leadership_is_a_stall() -> None:
-    """A tick in time or a little late is none; half an election timeout is, and its length is told."""
+def test_stall_threshold() -> None:
+    """Only a delay of at least half an election timeout is reported as a stall."""
     clock = Clock()
     assert clock.tick() == 0
     assert clock.tick(_STALL_S * 0.9) == 0
     assert abs(clock.tick(_STALL_S * 1.1) - _STALL_S * 1.1) < 1e-6
 
 
-def test_three_stalls_within_a_minute_make_a_leader_hand_over_once() -> None:
-    """Two stalls are chance; with the third leadership goes, and stays where it goes for a minute."""
+def test_three_stalls_trigger_transfer() -> None:
+    """Three stalls within a minute trigger a transfer, at most once a minute."""
     clock = Clock()
     for _ in range(2):
         clock.tick(_STALL_S * 2)
@@ -57,8 +57,8 @@ def test_three_stalls_within_a_minute_make_a_leader_hand_over_once() -> None:
     assert clock.hands_over
 
 
-def test_stalls_that_lie_far_apart_do_not_count_together() -> None:
-    """A stall now and then, less than three in a minute, is no reason to move."""
+def test_rare_stalls_are_ignored() -> None:
+    """Fewer than three stalls a minute do not trigger a transfer."""
     clock = Clock()
     for _ in range(6):
         clock.tick(_STALL_S * 2)

@@ -1,4 +1,4 @@
-"""A member with everything real: its log on disk, its messages over gRPC with mutual TLS on loopback."""
+"""A member with a real log and a real gRPC transport, using mutual TLS on loopback."""
 
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from orch_rpc.identity import IdentitySource
 
 
 class NoCalls:
-    """Nobody joins or leaves by a call here."""
+    """Rejects all membership RPCs."""
 
     async def join(self, _request: raft_pb2.RaftJoinRequest, _context: Any) -> raft_pb2.RaftJoinResponse:
         raise Unimplemented("cannot join")

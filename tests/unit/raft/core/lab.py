@@ -1,4 +1,4 @@
-"""A few cores on one bench: messages and syncs move only when the test says so."""
+"""A test harness for the Raft core in which the test controls every message and sync."""
 
 import random
 from collections.abc import Callable, Iterable, Sequence
@@ -13,18 +13,18 @@ from orch_raft.engine import Member, Role, Suffrage
 from orch_raft.log.records import Entry, EntryKind, HardState
 from orch_raft.membership import Membership, SnapshotMeta
 
-#: Where every cluster of the lab begins.
+#: Position of the bootstrap snapshot.
 FOUNDING_INDEX = 1
 FOUNDING_TERM = 1
 
 
 def member(raft_id: int, suffrage: Suffrage = Suffrage.VOTER) -> Member:
-    """A member of an id."""
+    """Returns a member with the given ID."""
     return Member(raft_id, f"node-{raft_id}", f"10.0.0.{raft_id}:2377", suffrage)
 
 
 def members(voters: Iterable[int], learners: Iterable[int] = (), removed: Iterable[int] = ()) -> Membership:
-    """Members of these ids."""
+    """Returns a membership with the given IDs."""
     return Membership(
         (*(member(raft_id) for raft_id in voters), *(member(raft_id, Suffrage.LEARNER) for raft_id in learners)),
         frozenset(removed),
@@ -32,25 +32,25 @@ def members(voters: Iterable[int], learners: Iterable[int] = (), removed: Iterab
 
 
 def founding(voters: Iterable[int], learners: Iterable[int] = ()) -> SnapshotMeta:
-    """The snapshot that a cluster of these begins with."""
+    """Returns the bootstrap snapshot for the given members."""
     return SnapshotMeta(FOUNDING_INDEX, FOUNDING_TERM, members(voters, learners))
 
 
 def command(index: int, term: int, data: bytes = b"") -> Entry:
-    """An entry as a proposal makes it."""
+    """Returns a command entry."""
     return Entry(index, term, EntryKind.COMMAND, data)
 
 
 @dataclass(slots=True)
 class Disk:
-    """What a member has on disk, exactly what was synced."""
+    """The synced state of a member."""
 
     hard_state: HardState = field(default_factory=lambda: HardState(FOUNDING_TERM, 0, FOUNDING_INDEX))
     snapshot: SnapshotMeta = NO_SNAPSHOT
     entries: list[Entry] = field(default_factory=list)
 
     def write(self, ready: Ready) -> None:
-        """Write and sync what a Ready asks for."""
+        """Persists a Ready."""
         if ready.snapshot is not None:
             self.snapshot, self.entries = ready.snapshot, []
         if ready.hard_state is not None:
@@ -60,12 +60,12 @@ class Disk:
             self.entries.append(entry)
 
     def recovered(self) -> Recovered:
-        """What a start finds."""
+        """Returns the state that a restart would recover."""
         return Recovered(self.hard_state, self.snapshot, list(self.entries))
 
 
 class Bench:
-    """One core and its driver, in which every step is the test's."""
+    """One core with a manually operated driver."""
 
     def __init__(self, disk: Disk, raft_id: int, seed: int = 0, **bounds: Any) -> None:
         bounds.setdefault("lazy_commit", False)
@@ -81,7 +81,7 @@ class Bench:
         self._unapplied = 0
 
     def turn(self, trace: Callable[[Ready], None] | None = None) -> list[Message]:
-        """Do what the core has ready; return what leaves."""
+        """Processes all Readys and returns the outgoing messages."""
         leaving: list[Message] = []
         while self.node.has_ready():
             ready = self.node.ready()
@@ -102,7 +102,7 @@ class Bench:
         return leaving
 
     def sync(self) -> list[Message]:
-        """Sync what was written; return what had waited for it."""
+        """Syncs pending writes and returns the messages that waited for them."""
         leaving: list[Message] = []
         for ready in self.unsynced:
             self.disk.write(ready)
@@ -115,12 +115,12 @@ class Bench:
         return leaving
 
     def apply(self) -> None:
-        """Tell the core that all it handed out is applied."""
+        """Reports all committed entries as applied."""
         if self._unapplied > self.node.applied_index:
             self.node.applied(self._unapplied)
 
     def step(self, kind: MessageKind, sender: int, term: int, **rest: Any) -> list[Message]:
-        """Hand in a message made by hand; return what leaves."""
+        """Steps a handcrafted message and returns the outgoing messages."""
         self.node.step(Message(kind, sender, self.raft_id, term, **rest))
         return self.turn()
 
@@ -134,7 +134,7 @@ def lone(
     raft_id: int = 1,
     **bounds: Any,
 ) -> Bench:
-    """Member 1 of a cluster whose other members are the test."""
+    """Returns one member of a cluster. The test plays the other members."""
     term = entries[-1].term if entries else FOUNDING_TERM
     return Bench(
         Disk(hard_state or HardState(term, 0, FOUNDING_INDEX), founding(voters, learners), list(entries)),
@@ -144,7 +144,7 @@ def lone(
 
 
 def elect(bench: Bench, voters: Sequence[int]) -> list[Message]:
-    """Make a lone member leader by the votes of the others; return what leaves when it leads."""
+    """Elects a member by faking the votes, and returns its first messages as leader."""
     bench.node.campaign()
     bench.turn()
     for voter in voters:
@@ -159,7 +159,7 @@ def elect(bench: Bench, voters: Sequence[int]) -> list[Message]:
 
 
 def acknowledge(bench: Bench, *followers: int, index: int | None = None) -> list[Message]:
-    """Let followers answer that they have everything up to an index."""
+    """Fakes acknowledgements of `index`, by default the last index, from the given followers."""
     left: list[Message] = []
     for follower in followers:
         left += bench.step(
@@ -172,7 +172,7 @@ def acknowledge(bench: Bench, *followers: int, index: int | None = None) -> list
 
 
 class Lab:
-    """Several benches and the links between them."""
+    """Several members and the network between them."""
 
     def __init__(self, voters: Sequence[int], learners: Sequence[int] = (), **bounds: Any) -> None:
         self.bounds = bounds
@@ -188,27 +188,27 @@ class Lab:
         return self.benches[raft_id]
 
     def start(self, raft_id: int, disk: Disk | None = None) -> None:
-        """Start a member, by default one that joins."""
+        """Starts a member, by default with an empty disk."""
         joiner = Disk(hard_state=HardState())
         self.benches[raft_id] = Bench(disk or joiner, raft_id, **self.bounds)
 
     def restart(self, raft_id: int) -> None:
-        """Kill a member and start it with what was synced."""
+        """Restarts a member from its synced state."""
         self.start(raft_id, self.benches[raft_id].disk)
 
     def turn(self, raft_id: int) -> None:
-        """Let a member do what is ready."""
+        """Processes a member's Readys."""
         bench = self.benches[raft_id]
         trace = self.on_ready
         self.queue += bench.turn((lambda ready: trace(raft_id, ready)) if trace else None)
 
     def sync(self, raft_id: int) -> None:
-        """Let a held sync return."""
+        """Completes a held sync."""
         self.queue += self.benches[raft_id].sync()
         self.turn(raft_id)
 
     def deliver(self, *, at_most: int | None = None) -> None:
-        """Deliver until nothing is under way, or so many messages."""
+        """Delivers messages until none are left or `at_most` have been delivered."""
         arrived = 0
         for raft_id in sorted(self.benches):
             self.turn(raft_id)
@@ -223,7 +223,7 @@ class Lab:
             self._hand_over(message)
 
     def deliver_until(self, reached: Callable[[], bool]) -> None:
-        """Deliver one message after the other until something holds."""
+        """Delivers messages one at a time until a condition holds."""
         while not reached():
             assert self.queue or any(bench.node.has_ready() for bench in self.benches.values()), (
                 "it never comes to that"
@@ -239,16 +239,16 @@ class Lab:
         self.turn(message.to)
 
     def isolate(self, raft_id: int) -> None:
-        """Cut all links of a member."""
+        """Cuts all links to and from a member."""
         for other in self.benches:
             self.cut |= {(raft_id, other), (other, raft_id)}
 
     def heal(self) -> None:
-        """Mend all links."""
+        """Restores all links."""
         self.cut.clear()
 
     def tick(self, ticks: int, *raft_ids: int) -> None:
-        """Let time pass, delivering after each tick."""
+        """Advances time, delivering messages after each tick."""
         for _ in range(ticks):
             for raft_id in raft_ids or sorted(self.benches):
                 self.benches[raft_id].node.tick()
@@ -256,20 +256,20 @@ class Lab:
             self.deliver()
 
     def elect(self, raft_id: int) -> None:
-        """Make a member leader."""
+        """Makes a member the leader."""
         self.benches[raft_id].node.campaign()
         self.deliver()
         assert self.benches[raft_id].node.role is Role.LEADER
 
     def propose(self, raft_id: int, *data: bytes) -> Proposed:
-        """Propose, and deliver."""
+        """Proposes commands and delivers the resulting messages."""
         proposed = self.benches[raft_id].node.propose(data)
         assert isinstance(proposed, Proposed), str(proposed)
         self.deliver()
         return proposed
 
     def snapshot(self, raft_id: int, keep: int = 0) -> None:
-        """Let a member take a snapshot of what it applied, and drop the log before it."""
+        """Snapshots a member at its applied index and compacts its log."""
         bench = self.benches[raft_id]
         node = bench.node
         term = node._state.log.term(node.applied_index)
@@ -281,6 +281,6 @@ class Lab:
         node.compacted(meta.index - keep + 1)
 
     def leader(self) -> int:
-        """The one that leads in the latest term."""
+        """Returns the ID of the leader with the highest term."""
         leaders = [bench for bench in self.benches.values() if bench.node.role is Role.LEADER]
         return max(leaders, key=lambda bench: bench.node.term).raft_id

@@ -1,29 +1,30 @@
-"""Runs scenario files: commands, and below each the text of what they bring about.
+"""Runs scenario files, which list commands and their expected output.
+
+Blocks are separated by empty lines:
 
     command [arguments]
     ----
-    what happens, a line for each thing
-    (an empty line ends it)
+    one line per event
 
 Commands:
 
-    cluster 1 2 3 [learner 4] [led-by=1] [BOUND=NUMBER]   found a cluster, and have a leader elected without a word
-    join 4                     start a member that has nothing
-    campaign 1                 its election timer runs out
-    tick 1 [TIMES]             time passes for one member, nothing is delivered
-    propose 1 DATA...          ask for entries
+    cluster 1 2 3 [learner 4] [led-by=1] [LIMIT=NUMBER]   create a cluster and silently elect a leader
+    join 4                     start an empty member
+    campaign 1                 expire its election timer
+    tick 1 [TIMES]             advance its clock without delivering messages
+    propose 1 DATA...          propose entries
     change 1 add|promote|demote|remove 4
-    read 1 NAME                ask for a read index
-    transfer 1 2               hand leadership over
-    deliver [COUNT]            deliver until nothing is under way, or so many messages
-    drop                       lose all that is under way
-    cut 1 2 / isolate 1 / heal links in both directions
-    hold 1 / sync 1            keep syncs from returning, let them
-    restart 1                  kill it; it starts with what was synced
-    snapshot 1 [KEEP]          take one, drop the log before it
-    unreachable 1 2            the driver of 1 lost messages to 2
-    state                      a line for each member
-    log 1                      its entries
+    read 1 NAME                request a read index
+    transfer 1 2               transfer leadership
+    deliver [COUNT]            deliver all messages, or COUNT of them
+    drop                       drop all messages in flight
+    cut 1 2 / isolate 1 / heal cut or restore links in both directions
+    hold 1 / sync 1            block or release syncs
+    restart 1                  restart from the synced state
+    snapshot 1 [KEEP]          take a snapshot and compact the log
+    unreachable 1 2            report to 1 that messages to 2 were dropped
+    state                      print the state of every member
+    log 1                      print its log
 """
 
 from collections.abc import Callable
@@ -46,7 +47,7 @@ _ACTIONS = {
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One command, the comment before it and what it should bring about."""
+    """A command with its comment and expected output."""
 
     comment: str
     command: str
@@ -54,7 +55,7 @@ class Block:
 
 
 def parse(text: str) -> list[Block]:
-    """The blocks of a file."""
+    """Parses a scenario file."""
     blocks: list[Block] = []
     for chunk in text.strip().split("\n\n"):
         head, separator, expected = chunk.partition("\n----")
@@ -67,7 +68,7 @@ def parse(text: str) -> list[Block]:
 
 
 def render(blocks: list[Block]) -> str:
-    """The file of blocks."""
+    """Formats blocks as a scenario file."""
     parts = []
     for block in blocks:
         comment = f"{block.comment}\n" if block.comment else ""
@@ -77,7 +78,7 @@ def render(blocks: list[Block]) -> str:
 
 
 def describe_entry(entry: Entry) -> str:
-    """An entry in one word or three."""
+    """Formats an entry as index/term:content."""
     if entry.kind is EntryKind.NEW_TERM:
         what = "new-term"
     elif entry.kind is EntryKind.MEMBERSHIP:
@@ -89,7 +90,7 @@ def describe_entry(entry: Entry) -> str:
 
 
 def describe_message(message: Message) -> str:
-    """A message in one line: only what counts for its kind."""
+    """Formats the relevant fields of a message on one line."""
     words = [f"{message.sender}>{message.to} {message.kind.name} term={message.term}"]
     match message.kind:
         case MessageKind.APPEND:
@@ -118,7 +119,7 @@ def describe_message(message: Message) -> str:
 
 
 class Script:
-    """Carries out commands and writes down what happens."""
+    """Runs commands and records their events."""
 
     def __init__(self) -> None:
         self._lab = Lab([])
@@ -126,7 +127,7 @@ class Script:
         self._standing: dict[int, tuple[str, int]] = {}
 
     def run(self, command: str) -> str:
-        """Carry out one command; return what happened."""
+        """Runs one command and returns its output."""
         self._lines = []
         name, *words = command.split()
         handler: Callable[..., None] = getattr(self, f"_do_{name}")

@@ -1,4 +1,4 @@
-"""What the core is made of."""
+"""Checks that the Raft core stays pure."""
 
 import ast
 import sys
@@ -7,9 +7,9 @@ from pathlib import Path
 import orch_raft.core.node
 
 _CORE = Path(orch_raft.core.node.__file__).parent
-#: Standard library modules without input, output, time or threads. `random` is for the type of what is handed in.
+#: Standard modules without I/O, clocks or threads. `random` is only used for type annotations.
 _PURE = {"bisect", "collections", "dataclasses", "enum", "random", "typing"}
-#: Values and errors of this package that the core shares with the rest.
+#: Modules with values and errors that the core shares with the rest of the package.
 _SHARED = {"orch_raft.engine", "orch_raft.errors", "orch_raft.log.records", "orch_raft.membership"}
 
 
@@ -25,8 +25,8 @@ def _imports(path: Path) -> set[str]:
     return found
 
 
-def test_the_core_imports_nothing_that_acts() -> None:
-    """No file of the core imports a clock, a socket, a file, a thread, asyncio, grpc, or a module that does."""
+def test_core_imports_are_pure() -> None:
+    """The core imports no module that uses clocks, I/O or threads."""
     files = sorted(_CORE.glob("*.py"))
     assert len(files) > 10
     for path in files:
@@ -35,8 +35,8 @@ def test_the_core_imports_nothing_that_acts() -> None:
             assert pure, f"{path.name} imports {name}"
 
 
-def test_what_the_core_shares_imports_nothing_that_acts() -> None:
-    """The values that the core takes from elsewhere are as pure; the form on disk of members is protobuf's."""
+def test_shared_module_imports_are_pure() -> None:
+    """The shared modules are also pure. They may use protobuf to encode the membership."""
     for name in _SHARED:
         path = Path(str(sys.modules[name].__file__))
         for imported in _imports(path):
@@ -44,8 +44,8 @@ def test_what_the_core_shares_imports_nothing_that_acts() -> None:
             assert allowed, f"{path.name} imports {imported}"
 
 
-def test_chance_comes_from_outside() -> None:
-    """The core draws no random number but from the generator it was given."""
+def test_randomness_is_injected() -> None:
+    """The core only draws random numbers from the injected generator."""
     for path in _CORE.glob("*.py"):
         text = path.read_text()
         assert "random.Random()" not in text

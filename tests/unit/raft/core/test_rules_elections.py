@@ -1,4 +1,4 @@
-"""The rules of elections: Raft paper, sections 5.1, 5.2 and 5.4.1; thesis, sections 3.10, 4.2.3, 6.2 and 9.6."""
+"""Election rules: Raft paper, sections 5.1, 5.2 and 5.4.1; thesis, sections 3.10, 4.2.3, 6.2 and 9.6."""
 
 import pytest
 
@@ -9,8 +9,8 @@ from orch_raft.log.records import HardState
 from unit.raft.core.lab import Bench, Disk, Lab, acknowledge, command, elect, founding, lone, members
 
 
-def test_a_member_begins_as_a_follower() -> None:
-    """A member that starts follows, whatever it was before (section 5.2)."""
+def test_member_starts_as_follower() -> None:
+    """A member starts as a follower, regardless of its previous role (section 5.2)."""
     lab = Lab([1, 2, 3])
     lab.elect(1)
     lab.restart(1)
@@ -18,8 +18,8 @@ def test_a_member_begins_as_a_follower() -> None:
     assert lab[1].node.leader_id == 0
 
 
-def test_a_voter_campaigns_when_it_hears_of_no_leader() -> None:
-    """Between one and two election timeouts without a word a voter asks for pre-votes, not before (section 5.2)."""
+def test_voter_campaigns_after_election_timeout() -> None:
+    """A voter requests pre-votes after one to two election timeouts without a leader (section 5.2)."""
     bench = lone([1, 2, 3])
     for _ in range(9):
         bench.node.tick()
@@ -31,8 +31,8 @@ def test_a_voter_campaigns_when_it_hears_of_no_leader() -> None:
     assert {message.to for message in asked} == {2, 3}
 
 
-def test_timeouts_differ_between_members_and_times() -> None:
-    """Each wait for a leader has a length of its own, so that members seldom campaign at once (section 5.2)."""
+def test_election_timeout_is_randomised() -> None:
+    """Election timeouts vary so that split votes are rare (section 5.2)."""
     lengths = set()
     for seed in range(20):
         bench = Bench(Disk(snapshot=founding([1, 2, 3])), 1, seed=seed)
@@ -46,8 +46,8 @@ def test_timeouts_differ_between_members_and_times() -> None:
 
 
 @pytest.mark.parametrize("kind", [MessageKind.HEARTBEAT, MessageKind.APPEND])
-def test_a_word_from_the_leader_puts_the_campaign_off(kind: MessageKind) -> None:
-    """A follower that hears from its leader waits for a whole timeout again (section 5.2)."""
+def test_leader_message_resets_election_timer(kind: MessageKind) -> None:
+    """A message from the leader restarts the election timer (section 5.2)."""
     bench = lone([1, 2, 3])
     for _ in range(10):
         for _ in range(9):
@@ -57,8 +57,8 @@ def test_a_word_from_the_leader_puts_the_campaign_off(kind: MessageKind) -> None
 
 
 @pytest.mark.parametrize(("voters", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)])
-def test_a_majority_elects_and_less_does_not(voters: int, needed: int) -> None:
-    """More than half of the voters make a leader, half of an even number do not (section 5.2)."""
+def test_election_needs_majority(voters: int, needed: int) -> None:
+    """A candidate needs strictly more than half of the votes (section 5.2)."""
     bench = lone(range(1, voters + 1))
     bench.node.campaign()
     bench.turn()
@@ -72,7 +72,7 @@ def test_a_majority_elects_and_less_does_not(voters: int, needed: int) -> None:
 
 
 def test_a_vote_counts_once() -> None:
-    """The same answer twice is one vote."""
+    """A duplicated vote counts once."""
     bench = lone([1, 2, 3, 4, 5])
     bench.node.campaign()
     bench.turn()
@@ -85,7 +85,7 @@ def test_a_vote_counts_once() -> None:
 
 @pytest.mark.parametrize("stranger", [4, 9])
 def test_only_voters_votes_count(stranger: int) -> None:
-    """The vote of a learner or of nobody known elects no one (thesis, section 4.2.1)."""
+    """Votes from learners and unknown members are ignored (thesis, section 4.2.1)."""
     bench = lone([1, 2, 3], learners=[4])
     bench.node.campaign()
     bench.turn()
@@ -98,8 +98,8 @@ def test_only_voters_votes_count(stranger: int) -> None:
     assert bench.node.role is Role.LEADER
 
 
-def test_the_own_vote_counts_after_its_sync() -> None:
-    """A lone voter leads only when its vote for itself is on disk: after a crash it could lead the same term twice."""
+def test_own_vote_counts_after_sync() -> None:
+    """A sole voter persists its vote before leading, so it cannot lead the same term twice."""
     bench = lone([1])
     bench.hold_sync = True
     bench.node.campaign()
@@ -109,8 +109,8 @@ def test_the_own_vote_counts_after_its_sync() -> None:
     assert bench.node.role is Role.LEADER
 
 
-def test_votes_are_asked_for_after_the_sync() -> None:
-    """A request for votes claims a log and a term, so it leaves when both are on disk."""
+def test_vote_request_waits_for_sync() -> None:
+    """A vote request is only sent once the term and the log are durable."""
     bench = lone([1, 2, 3])
     bench.hold_sync = True
     bench.node.campaign()
@@ -119,8 +119,8 @@ def test_votes_are_asked_for_after_the_sync() -> None:
     assert {message.kind for message in bench.sync()} == {MessageKind.VOTE}
 
 
-def test_a_vote_leaves_after_its_sync() -> None:
-    """The answer that grants a vote waits for the disk (section 5.1, figure 2)."""
+def test_vote_response_waits_for_sync() -> None:
+    """A vote is only sent once it is durable (section 5.1, figure 2)."""
     bench = lone([1, 2, 3])
     bench.hold_sync = True
     assert bench.step(MessageKind.VOTE, 2, 2, index=1, log_term=1) == []
@@ -129,15 +129,15 @@ def test_a_vote_leaves_after_its_sync() -> None:
     assert bench.disk.hard_state == HardState(2, 2, 1)
 
 
-def test_one_vote_in_a_term() -> None:
-    """The first candidate of a term that asks gets the vote, and gets it again; another does not (section 5.2)."""
+def test_one_vote_per_term() -> None:
+    """Only the first candidate of a term gets the vote, even if it asks twice (section 5.2)."""
     bench = lone([1, 2, 3])
     answers = [bench.step(MessageKind.VOTE, sender, 2, index=1, log_term=1)[0].reject for sender in (2, 3, 2)]
     assert answers == [False, True, False]
 
 
-def test_the_vote_outlives_a_crash() -> None:
-    """After a restart another candidate of the same term is refused (figure 2, persistent state)."""
+def test_vote_survives_restart() -> None:
+    """A second candidate in the same term is still rejected after a restart (figure 2)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.VOTE, 2, 2, index=1, log_term=1)
     again = Bench(bench.disk, 1)
@@ -145,8 +145,8 @@ def test_the_vote_outlives_a_crash() -> None:
     assert answer.reject
 
 
-def test_the_term_outlives_a_crash() -> None:
-    """After a restart a message of an earlier term is of an earlier term (figure 2, persistent state)."""
+def test_term_survives_restart() -> None:
+    """Messages from an earlier term are still rejected after a restart (figure 2)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 7)
     again = Bench(bench.disk, 1)
@@ -156,7 +156,7 @@ def test_the_term_outlives_a_crash() -> None:
 
 
 def test_stepping_down_within_the_term_keeps_the_vote() -> None:
-    """A candidate that finds a leader of its term, or loses, does not vote again in it (section 5.2)."""
+    """A candidate that steps down does not vote again in the same term (section 5.2)."""
     bench = lone([1, 2, 3])
     bench.node.campaign()
     bench.turn()
@@ -169,8 +169,8 @@ def test_stepping_down_within_the_term_keeps_the_vote() -> None:
         assert answer.reject
 
 
-def test_a_follower_that_loses_its_leader_keeps_its_vote() -> None:
-    """Asking for pre-votes in vain changes neither the term nor the vote (thesis, section 9.6)."""
+def test_failed_pre_vote_keeps_vote() -> None:
+    """A failed pre-vote changes neither the term nor the vote (thesis, section 9.6)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.VOTE, 2, 2, index=1, log_term=1)
     bench.node.campaign()
@@ -193,17 +193,15 @@ def test_a_follower_that_loses_its_leader_keeps_its_vote() -> None:
     ],
 )
 @pytest.mark.parametrize("kind", [MessageKind.PRE_VOTE, MessageKind.VOTE])
-def test_a_candidate_needs_a_log_as_complete(
-    kind: MessageKind, last_index: int, last_term: int, *, granted: bool
-) -> None:
-    """Later last term, or the same and as many entries, gets the vote; a longer log of an older term does not."""
+def test_candidate_needs_up_to_date_log(kind: MessageKind, last_index: int, last_term: int, *, granted: bool) -> None:
+    """Logs are compared by their last term first and their length second (section 5.4.1)."""
     bench = lone([1, 2, 3], entries=[command(2, 2), command(3, 2)])
     (answer,) = bench.step(kind, 2, 4, index=last_index, log_term=last_term)
     assert answer.reject is not granted
 
 
-def test_a_pre_vote_disturbs_nothing() -> None:
-    """Being asked for a pre-vote changes neither term nor vote, and nothing is written (thesis, section 9.6)."""
+def test_pre_vote_changes_no_state() -> None:
+    """Granting a pre-vote changes neither the term nor the vote (thesis, section 9.6)."""
     bench = lone([1, 2, 3])
     before = bench.disk.hard_state
     (answer,) = bench.step(MessageKind.PRE_VOTE, 2, 9, index=1, log_term=1)
@@ -212,15 +210,15 @@ def test_a_pre_vote_disturbs_nothing() -> None:
     assert bench.disk.hard_state == before
 
 
-def test_a_pre_vote_is_no_vote() -> None:
-    """A member grants pre-votes to several (thesis, section 9.6)."""
+def test_pre_vote_is_not_exclusive() -> None:
+    """A member may grant pre-votes to several candidates (thesis, section 9.6)."""
     bench = lone([1, 2, 3])
     assert not bench.step(MessageKind.PRE_VOTE, 2, 2, index=1, log_term=1)[0].reject
     assert not bench.step(MessageKind.PRE_VOTE, 3, 2, index=1, log_term=1)[0].reject
 
 
-def test_an_answer_to_an_earlier_campaign_does_not_count() -> None:
-    """Pre-votes and votes count in the term that they were asked for."""
+def test_votes_from_other_campaigns_are_ignored() -> None:
+    """Pre-votes and votes only count in the term for which they were requested."""
     bench = lone([1, 2, 3])
     bench.node.campaign()
     bench.turn()
@@ -232,8 +230,8 @@ def test_an_answer_to_an_earlier_campaign_does_not_count() -> None:
 
 
 @pytest.mark.parametrize("kind", [MessageKind.VOTE, MessageKind.PRE_VOTE])
-def test_while_a_leader_lives_nobody_else_is_elected(kind: MessageKind) -> None:
-    """Within the shortest timeout of a word from the leader requests are ignored, at no change of term (4.2.3)."""
+def test_leader_lease_blocks_votes(kind: MessageKind) -> None:
+    """Vote requests are ignored during the leader lease, and the term stays (thesis, section 4.2.3)."""
     follower = lone([1, 2, 3])
     follower.step(MessageKind.HEARTBEAT, 2, 2)
     assert follower.step(kind, 3, 9, index=9, log_term=9) == []
@@ -244,8 +242,8 @@ def test_while_a_leader_lives_nobody_else_is_elected(kind: MessageKind) -> None:
     assert leader.node.role is Role.LEADER
 
 
-def test_the_lease_ends_with_the_shortest_timeout() -> None:
-    """A follower that has not heard from its leader for an election timeout votes (thesis, section 4.2.3)."""
+def test_leader_lease_expires() -> None:
+    """A follower votes again after the minimum election timeout (thesis, section 4.2.3)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 2)
     for _ in range(10):
@@ -254,8 +252,8 @@ def test_the_lease_ends_with_the_shortest_timeout() -> None:
     assert not answer.reject
 
 
-def test_a_campaign_the_leader_asked_for_breaks_the_lease() -> None:
-    """A vote for a transfer is granted though the leader lives (thesis, section 4.2.3)."""
+def test_transfer_overrides_leader_lease() -> None:
+    """A vote for a leadership transfer is granted despite the lease (thesis, section 4.2.3)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 2)
     (answer,) = bench.step(MessageKind.VOTE, 3, 3, index=1, log_term=1, transfer=True)
@@ -263,7 +261,7 @@ def test_a_campaign_the_leader_asked_for_breaks_the_lease() -> None:
 
 
 def test_a_leader_without_a_quorum_steps_down() -> None:
-    """A leader that heard from no majority for an election timeout leads no longer (thesis, section 6.2)."""
+    """A leader steps down after an election timeout without responses from a majority (thesis, section 6.2)."""
     bench = lone([1, 2, 3, 4, 5])
     elect(bench, [1, 2, 3])
     for _ in range(30):
@@ -278,8 +276,8 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
     assert bench.node.term == 2
 
 
-def test_learners_are_no_quorum_for_a_leader() -> None:
-    """Hearing from learners does not keep a leader in office."""
+def test_check_quorum_ignores_learners() -> None:
+    """Responses from learners do not stop a leader from stepping down."""
     bench = lone([1, 2, 3], learners=[4, 5])
     elect(bench, [1, 2])
     for _ in range(11):
@@ -290,8 +288,8 @@ def test_learners_are_no_quorum_for_a_leader() -> None:
 
 
 @pytest.mark.parametrize("kind", list(MessageKind))
-def test_a_later_term_ends_every_role_but_for_pre_votes(kind: MessageKind) -> None:
-    """A leader that hears of a later term follows in it; a pre-vote and its grant name one that nobody is in."""
+def test_higher_term_deposes_leader(kind: MessageKind) -> None:
+    """A leader steps down on seeing a higher term, except in pre-vote messages."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     transfer = kind is MessageKind.VOTE
@@ -307,16 +305,16 @@ def test_a_later_term_ends_every_role_but_for_pre_votes(kind: MessageKind) -> No
 @pytest.mark.parametrize(
     "kind", [MessageKind.APPEND, MessageKind.HEARTBEAT, MessageKind.SNAPSHOT, MessageKind.PRE_VOTE]
 )
-def test_an_earlier_term_is_told_of_the_present_one(kind: MessageKind) -> None:
-    """Who leads or asks in an earlier term learns the present one, so that it ends (section 5.1)."""
+def test_stale_sender_learns_current_term(kind: MessageKind) -> None:
+    """A stale leader or pre-candidate receives the current term (section 5.1)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 5)
     (answer,) = bench.step(kind, 3, 4, index=1, log_term=1)
     assert (answer.to, answer.term) == (3, 5)
 
 
-def test_a_new_leader_begins_its_term_with_an_entry() -> None:
-    """The first thing a leader does is an entry of its term, sent at once (section 8)."""
+def test_new_leader_appends_no_op() -> None:
+    """A new leader immediately appends and sends an entry of its own term (section 8)."""
     bench = lone([1, 2, 3])
     sent = elect(bench, [1, 2])
     assert {(message.to, message.index, len(message.entries)) for message in sent} == {(2, 1, 1), (3, 1, 1)}
@@ -324,23 +322,23 @@ def test_a_new_leader_begins_its_term_with_an_entry() -> None:
 
 
 def test_a_learner_never_campaigns() -> None:
-    """However long a learner hears nothing, it asks for no vote (thesis, section 4.2.1)."""
+    """A learner never requests votes (thesis, section 4.2.1)."""
     bench = lone([2, 3], learners=[1])
     for _ in range(100):
         bench.node.tick()
     assert bench.turn() == []
 
 
-def test_a_member_of_nothing_never_campaigns() -> None:
-    """A joiner without a snapshot belongs to no cluster, and cannot take itself for the only member."""
+def test_empty_member_never_campaigns() -> None:
+    """A joining member without a snapshot does not elect itself."""
     lab = Lab([1, 2, 3])
     lab.start(4)
     lab.tick(100, 4)
     assert (lab[4].node.role, lab[4].node.term) == (Role.FOLLOWER, 0)
 
 
-def test_a_joiner_that_has_the_log_but_no_snapshot_takes_no_part() -> None:
-    """Entries from index 2 on never come without the founding snapshot at index 1."""
+def test_empty_member_rejects_entries() -> None:
+    """A joining member rejects entries until it has the bootstrap snapshot."""
     lab = Lab([1, 2, 3])
     lab.start(4)
     answer = lab[4].step(MessageKind.APPEND, 1, 2, index=1, log_term=1, entries=[command(2, 2)])
@@ -348,8 +346,8 @@ def test_a_joiner_that_has_the_log_but_no_snapshot_takes_no_part() -> None:
     assert lab[4].node.last_index == 0
 
 
-def test_a_voter_grants_whom_it_does_not_know() -> None:
-    """Who is a member is the candidate's knowledge, which may be newer than the voter's (thesis, section 4.1)."""
+def test_unknown_candidate_can_get_vote() -> None:
+    """A member votes for an unknown candidate, whose membership may be newer (thesis, section 4.1)."""
     bench = lone([1, 2, 3])
     (answer,) = bench.step(MessageKind.VOTE, 9, 2, index=1, log_term=1)
     assert not answer.reject
@@ -365,22 +363,22 @@ def test_a_candidate_follows_the_leader_of_its_term() -> None:
     assert (bench.node.role, bench.node.leader_id, bench.node.last_index) == (Role.FOLLOWER, 3, 2)
 
 
-def test_a_log_of_a_later_term_than_the_hard_state_is_refused() -> None:
-    """The hard state is written before the entries, so a log ahead of it was not written by these rules."""
+def test_log_ahead_of_hard_state_is_rejected() -> None:
+    """Recovery rejects a log with a higher term than the hard state."""
     with pytest.raises(ValueError, match="after the last term 2"):
         Bench(Disk(HardState(2, 0, 1), founding([1]), [command(2, 3)]), 1)
 
 
-def test_recovered_state_speaks_for_itself() -> None:
-    """The commit index on disk is a hint that never passes the end of the log."""
+def test_recovered_commit_index_is_capped() -> None:
+    """The recovered commit index is capped at the end of the log."""
     bench = lone([1, 2, 3], entries=[command(2, 2)], hard_state=HardState(2, 0, 9))
     assert isinstance(bench.disk.recovered(), Recovered)
     assert bench.node.commit_index == 2
     assert bench.node.membership == members([1, 2, 3])
 
 
-def test_leading_needs_no_disk_of_others() -> None:
-    """Five members with two silent ones elect and commit (section 5.2)."""
+def test_minority_failure_is_tolerated() -> None:
+    """Five members can elect a leader and commit while two are down (section 5.2)."""
     bench = lone([1, 2, 3, 4, 5])
     elect(bench, [1, 2, 3])
     acknowledge(bench, 2)

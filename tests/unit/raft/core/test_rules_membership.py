@@ -1,4 +1,4 @@
-"""The rules of changes of the members: thesis, chapter 4, and what the log's form adds."""
+"""Membership change rules: thesis, chapter 4."""
 
 import pytest
 
@@ -31,14 +31,14 @@ def _leader(voters: int = 3, **bounds: int) -> Bench:
 
 
 @pytest.mark.parametrize("action", list(MembershipAction))
-def test_a_change_survives_its_form_on_disk(action: MembershipAction) -> None:
-    """What a change of the members says is the same after it was written and read."""
+def test_change_round_trip(action: MembershipAction) -> None:
+    """A membership change is unchanged after encoding and decoding."""
     change = _change(action, 77)
     assert decode_change(encode_change(change)) == change
 
 
-def test_a_change_of_a_newer_version_stops_a_member() -> None:
-    """A member that cannot know who belongs to the cluster goes no further."""
+def test_unknown_change_is_fatal() -> None:
+    """A member stops if it cannot decode a membership change."""
     bench = lone([1, 2, 3])
     unknown = Entry(2, 2, EntryKind.MEMBERSHIP, b"\x08\x63")
     with pytest.raises(ApplyFailed, match="newer version"):
@@ -59,8 +59,8 @@ def test_one_change_at_a_time() -> None:
     assert isinstance(bench.node.propose_membership(second), Proposed)
 
 
-def test_two_changes_at_once_would_make_two_leaders() -> None:
-    """The story behind the rule: majorities of sets that differ by two need not overlap, so the second must wait."""
+def test_concurrent_removals_are_refused() -> None:
+    """A partitioned leader cannot remove both followers and then commit alone."""
     lab = Lab([1, 2, 3])
     lab.elect(1)
     lab.cut |= {(1, 2), (1, 3)}
@@ -72,8 +72,8 @@ def test_two_changes_at_once_would_make_two_leaders() -> None:
     assert lab[1].node.commit_index == 2
 
 
-def test_a_new_leader_changes_nothing_before_it_has_committed() -> None:
-    """A change waits for an entry of the leader's own term (Ongaro's correction to thesis, section 4.1)."""
+def test_change_waits_for_commit_in_term() -> None:
+    """A leader must commit in its term before a change (Ongaro's correction to thesis, section 4.1)."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     change = _change(MembershipAction.ADD_LEARNER, 4)
@@ -82,8 +82,8 @@ def test_a_new_leader_changes_nothing_before_it_has_committed() -> None:
     assert isinstance(bench.node.propose_membership(change), Proposed)
 
 
-def test_a_change_left_by_another_leader_is_in_flight() -> None:
-    """A change that an earlier leader wrote counts as under way until it is applied."""
+def test_inherited_change_is_in_flight() -> None:
+    """A change from an earlier leader blocks new changes until it is applied."""
     entries = [_entry(2, 2, MembershipAction.ADD_LEARNER, 4)]
     bench = lone([1, 2, 3], entries=entries)
     elect(bench, [1, 2])
@@ -92,8 +92,8 @@ def test_a_change_left_by_another_leader_is_in_flight() -> None:
     assert _reason(bench.node.propose_membership(_change(MembershipAction.REMOVE, 3))) is RefusalReason.CHANGE_IN_FLIGHT
 
 
-def test_a_change_counts_from_the_log_on() -> None:
-    """A member uses the newest set of members in its log, committed or not (thesis, section 4.1)."""
+def test_change_takes_effect_when_appended() -> None:
+    """A member uses the latest membership in its log, committed or not (thesis, section 4.1)."""
     bench = lone([1, 2, 3], entries=[_entry(2, 2, MembershipAction.REMOVE, 3)])
     assert bench.node.membership_in_force.find(3) is None
     assert bench.node.membership.find(3) is not None
@@ -101,8 +101,8 @@ def test_a_change_counts_from_the_log_on() -> None:
     assert {message.to for message in bench.turn()} == {2}
 
 
-def test_a_campaign_counts_the_changes_that_are_not_applied() -> None:
-    """With a promotion in the log, committed or not, a majority is one of four (thesis, section 4.1)."""
+def test_campaign_uses_unapplied_changes() -> None:
+    """An unapplied promotion raises the election quorum to three of four (thesis, section 4.1)."""
     bench = lone([1, 2, 3], learners=[4], entries=[_entry(2, 2, MembershipAction.PROMOTE, 4)])
     bench.node.campaign()
     bench.turn()
@@ -112,15 +112,15 @@ def test_a_campaign_counts_the_changes_that_are_not_applied() -> None:
     assert bench.node.role is Role.CANDIDATE
 
 
-def test_a_change_that_is_replaced_counts_no_more() -> None:
-    """When another leader's entry takes the place of a change, the members before it count (thesis, section 4.1)."""
+def test_replaced_change_is_rolled_back() -> None:
+    """The previous membership is restored when a change is overwritten (thesis, section 4.1)."""
     bench = lone([1, 2, 3], entries=[_entry(2, 2, MembershipAction.REMOVE, 3)])
     bench.step(MessageKind.APPEND, 2, 3, index=1, log_term=1, entries=[Entry(2, 3, EntryKind.NEW_TERM, b"")])
     assert bench.node.membership_in_force == members([1, 2, 3])
 
 
-def test_changes_come_back_with_the_log() -> None:
-    """A restart finds the members of the snapshot and the changes after it, applied or not."""
+def test_changes_survive_restart() -> None:
+    """A restart recovers the membership from the snapshot and the later changes."""
     lab = Lab([1, 2, 3])
     lab.elect(1)
     lab[1].node.propose_membership(_change(MembershipAction.ADD_LEARNER, 4))
@@ -129,8 +129,8 @@ def test_changes_come_back_with_the_log() -> None:
     assert {each.raft_id for each in lab[2].node.membership_in_force.members} == {1, 2, 3, 4}
 
 
-def test_a_learner_does_not_count_for_a_majority() -> None:
-    """What a learner stores commits nothing (thesis, section 4.2.1)."""
+def test_learners_do_not_count_towards_commit() -> None:
+    """Acknowledgements from learners commit nothing (thesis, section 4.2.1)."""
     bench = lone([1, 2, 3], learners=[4, 5])
     elect(bench, [1, 2])
     acknowledge(bench, 4, 5)
@@ -139,8 +139,8 @@ def test_a_learner_does_not_count_for_a_majority() -> None:
     assert bench.node.commit_index == 2
 
 
-def test_a_learner_becomes_a_voter_when_it_has_caught_up() -> None:
-    """A learner that is far behind, or does not answer, is not promoted (thesis, section 4.2.1)."""
+def test_promotion_requires_catching_up() -> None:
+    """A lagging or unresponsive learner cannot be promoted (thesis, section 4.2.1)."""
     bench = lone([1, 2, 3], learners=[4], promotion_lag_entries=2)
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -169,8 +169,8 @@ def test_a_learner_becomes_a_voter_when_it_has_caught_up() -> None:
         (MembershipAction.UPDATE_ADDRESS, 9, "it is no member"),
     ],
 )
-def test_what_does_not_fit_is_refused(action: MembershipAction, raft_id: int, says: str) -> None:
-    """A change that cannot be made is refused with the reason; applied all the same, it changes nothing."""
+def test_invalid_change_is_refused(action: MembershipAction, raft_id: int, says: str) -> None:
+    """An invalid change is refused with a reason, and applying it has no effect."""
     before = members([1, 2, 3], [4], [8])
     change = _change(action, raft_id)
     assert says in (before.refusal(change) or "")
@@ -179,12 +179,12 @@ def test_what_does_not_fit_is_refused(action: MembershipAction, raft_id: int, sa
 
 @pytest.mark.parametrize("action", [MembershipAction.REMOVE, MembershipAction.DEMOTE])
 def test_the_last_voter_stays(action: MembershipAction) -> None:
-    """A cluster always has a voter."""
+    """The last voter cannot be removed or demoted."""
     assert members([1], [2]).refusal(_change(action, 1)) == "it is the only one that votes"
 
 
-def test_what_changes_do() -> None:
-    """Add, promote, demote, remove and the change of an address do what they are called."""
+def test_membership_actions() -> None:
+    """Adding, promoting, demoting and removing produce the expected membership."""
     group = members([1, 2])
     group = group.after(_change(MembershipAction.ADD_LEARNER, 3))
     assert [each.raft_id for each in group.voters] == [1, 2]
@@ -197,8 +197,8 @@ def test_what_changes_do() -> None:
     assert Membership.from_bytes(group.to_bytes()).removed_ids == {2}
 
 
-def test_a_removal_that_would_leave_no_majority_in_reach_is_refused() -> None:
-    """Of three with one silent, removing one that answers would stop the cluster, and is refused."""
+def test_change_that_loses_quorum_is_refused() -> None:
+    """With one of three voters down, a healthy voter cannot be removed or demoted."""
     bench = _leader()
     for _ in range(11):
         bench.node.tick()
@@ -208,8 +208,8 @@ def test_a_removal_that_would_leave_no_majority_in_reach_is_refused() -> None:
     assert isinstance(bench.node.propose_membership(_change(MembershipAction.REMOVE, 3)), Proposed)
 
 
-def test_a_removed_leader_leads_until_that_is_committed() -> None:
-    """Its own copy of the entry that removes it does not count; once committed it steps down (thesis, 4.2.2)."""
+def test_removed_leader_steps_down_after_commit() -> None:
+    """A leader commits its removal without counting itself, then steps down (thesis, section 4.2.2)."""
     bench = _leader()
     bench.node.propose_membership(_change(MembershipAction.REMOVE, 1))
     bench.turn()
@@ -220,8 +220,8 @@ def test_a_removed_leader_leads_until_that_is_committed() -> None:
     assert MessageKind.TIMEOUT_NOW in {message.kind for message in left}
 
 
-def test_a_removed_leader_is_followed_at_once() -> None:
-    """The most complete voter campaigns when the leader has removed itself, without waiting for a timeout."""
+def test_removed_leader_transfers_leadership() -> None:
+    """A removed leader is replaced without waiting for an election timeout."""
     lab = Lab([1, 2, 3], lazy_commit=True)
     lab.elect(1)
     lab[1].node.propose_membership(_change(MembershipAction.REMOVE, 1))
@@ -229,15 +229,15 @@ def test_a_removed_leader_is_followed_at_once() -> None:
     assert lab.leader() in {2, 3}
 
 
-def test_a_server_being_removed_may_still_be_needed() -> None:
-    """A voter whose demotion is not committed campaigns: it may be the only one with the newest entries (4.2.2)."""
+def test_voter_campaigns_until_demotion_commits() -> None:
+    """A voter may campaign while its demotion is uncommitted (thesis, section 4.2.2)."""
     bench = lone([1, 2, 3], entries=[_entry(2, 2, MembershipAction.DEMOTE, 1)])
     bench.node.campaign()
     assert {message.to for message in bench.turn()} == {2, 3}
 
 
-def test_the_removed_are_told() -> None:
-    """Whatever a removed member says is answered with its removal, and with nothing else."""
+def test_removed_member_is_notified() -> None:
+    """Every message from a removed member gets only a REMOVED response."""
     bench = Bench(Disk(snapshot=SnapshotMeta(1, 1, members([1, 2], removed=[3]))), 1)
     for kind in (MessageKind.VOTE, MessageKind.APPEND, MessageKind.HEARTBEAT):
         (answer,) = bench.step(kind, 3, 9, index=9, log_term=9)
@@ -245,8 +245,8 @@ def test_the_removed_are_told() -> None:
     assert bench.node.term == 1
 
 
-def test_who_was_told_of_its_removal_campaigns_no_more() -> None:
-    """A removed member says so to its driver, and asks nobody for votes."""
+def test_removed_member_never_campaigns() -> None:
+    """A removed member reports its removal to the driver and stops campaigning."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.REMOVED, 2, 1)
     for _ in range(50):
@@ -255,8 +255,8 @@ def test_who_was_told_of_its_removal_campaigns_no_more() -> None:
     assert bench.node.removed
 
 
-def test_a_member_that_learns_of_its_removal_from_the_log_knows() -> None:
-    """Applying the own removal is as good as being told."""
+def test_member_learns_of_removal_from_log() -> None:
+    """A member that applies its own removal marks itself as removed."""
     bench = lone([1, 2, 3])
     bench.step(
         MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[_entry(2, 2, MembershipAction.REMOVE, 1)], commit=2
@@ -264,8 +264,8 @@ def test_a_member_that_learns_of_its_removal_from_the_log_knows() -> None:
     assert bench.node.removed
 
 
-def test_a_leader_stops_sending_to_the_removed() -> None:
-    """After a removal is committed nothing goes to that member but the word of it."""
+def test_leader_stops_replicating_to_removed_member() -> None:
+    """Once a removal is committed, the member only receives the notification."""
     bench = _leader()
     bench.node.propose_membership(_change(MembershipAction.REMOVE, 3))
     bench.turn()
@@ -276,8 +276,8 @@ def test_a_leader_stops_sending_to_the_removed() -> None:
     assert {message.to for message in bench.turn()} == {2}
 
 
-def test_the_majority_shrinks_with_the_members() -> None:
-    """Entries that waited for a removed voter are committed by those who are left."""
+def test_quorum_shrinks_after_removal() -> None:
+    """The remaining voters commit entries that were waiting for a removed one."""
     bench = _leader(2)
     bench.node.propose([b"a"])
     bench.turn()
@@ -289,8 +289,8 @@ def test_the_majority_shrinks_with_the_members() -> None:
     assert bench.node.commit_index == 4
 
 
-def test_a_joiner_gets_the_founding_snapshot_first() -> None:
-    """Who joins receives the snapshot at index 1 before any entry, and so knows that it is not alone."""
+def test_joiner_receives_bootstrap_snapshot() -> None:
+    """A joining member learns the initial membership from the bootstrap snapshot."""
     lab = Lab([1])
     lab.elect(1)
     lab.start(2)
@@ -303,8 +303,8 @@ def test_a_joiner_gets_the_founding_snapshot_first() -> None:
     assert lab[2].disk.snapshot == founding([1])
 
 
-def test_addresses_change_without_votes() -> None:
-    """A change of address keeps who votes."""
+def test_address_change_keeps_voters() -> None:
+    """An address change does not affect who votes."""
     bench = _leader()
     change = MembershipChange(MembershipAction.UPDATE_ADDRESS, member(2).__class__(2, "node-2", "10.9.9.9:1"))
     assert isinstance(bench.node.propose_membership(change), Proposed)

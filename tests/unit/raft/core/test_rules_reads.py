@@ -1,4 +1,4 @@
-"""The rules of reads (thesis, section 6.4) and of handing leadership over (section 3.10)."""
+"""Rules for reads (thesis, section 6.4) and leadership transfer (thesis, section 3.10)."""
 
 import pytest
 
@@ -16,13 +16,13 @@ def _leader(voters: int = 3, **bounds: int) -> Bench:
 
 
 def _round(bench: Bench) -> bytes:
-    """The context of the heartbeats that a read sends."""
+    """Returns the context of the pending heartbeats."""
     (context,) = {message.context for message in bench.turn() if message.kind is MessageKind.HEARTBEAT}
     return context
 
 
 def test_a_read_waits_for_a_majority() -> None:
-    """A read index counts after a majority has said, later than the read began, that this one leads (6.4, step 3)."""
+    """A read completes once a majority has confirmed the leadership (thesis, section 6.4, step 3)."""
     bench = _leader(5)
     bench.node.read_index(b"r")
     context = _round(bench)
@@ -33,8 +33,8 @@ def test_a_read_waits_for_a_majority() -> None:
     assert bench.reads == {b"r": 2}
 
 
-def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
-    """Heartbeats answered before the read began say nothing about it."""
+def test_earlier_round_does_not_confirm_read() -> None:
+    """Responses to heartbeats sent before a read do not confirm it."""
     bench = _leader()
     bench.node.read_index(b"first")
     earlier = _round(bench)
@@ -46,8 +46,8 @@ def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
     assert bench.reads == {b"first": 2}
 
 
-def test_learners_confirm_no_read() -> None:
-    """The majority that confirms a read is one of voters."""
+def test_learners_do_not_confirm_reads() -> None:
+    """Only voters count towards the read quorum."""
     bench = lone([1, 2, 3], learners=[4, 5])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -58,8 +58,8 @@ def test_learners_confirm_no_read() -> None:
     assert bench.reads == {}
 
 
-def test_a_new_leader_reads_when_it_has_committed_in_its_term() -> None:
-    """Before that it may not know of what is committed (6.4, step 1); the read waits, and is served then."""
+def test_read_waits_for_commit_in_term() -> None:
+    """A new leader delays reads until it has committed in its term (thesis, section 6.4, step 1)."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     bench.node.read_index(b"r")
@@ -70,8 +70,8 @@ def test_a_new_leader_reads_when_it_has_committed_in_its_term() -> None:
     assert bench.reads == {b"r": 2}
 
 
-def test_a_read_sees_what_was_committed_when_it_began() -> None:
-    """The index of a read is at or after everything committed before it."""
+def test_read_index_covers_earlier_commits() -> None:
+    """The read index covers everything committed before the read."""
     bench = _leader()
     bench.node.propose([b"a"] * 5)
     bench.turn()
@@ -82,8 +82,8 @@ def test_a_read_sees_what_was_committed_when_it_began() -> None:
     assert bench.reads == {b"r": 7}
 
 
-def test_reads_that_come_during_a_round_share_the_next() -> None:
-    """A burst of reads costs two rounds of heartbeats and not one each."""
+def test_reads_are_batched() -> None:
+    """A burst of reads takes only two heartbeat rounds."""
     bench = _leader()
     bench.node.read_index(b"0")
     context = _round(bench)
@@ -96,8 +96,8 @@ def test_reads_that_come_during_a_round_share_the_next() -> None:
     assert len(bench.reads) == 100
 
 
-def test_a_lost_round_is_asked_again() -> None:
-    """Each heartbeat carries the round under way, so a lost one delays reads and loses none."""
+def test_lost_round_is_retried() -> None:
+    """Every heartbeat repeats the current round, so a lost one only delays reads."""
     bench = _leader()
     bench.node.read_index(b"r")
     context = _round(bench)
@@ -107,8 +107,8 @@ def test_a_lost_round_is_asked_again() -> None:
     assert bench.reads == {b"r": 2}
 
 
-def test_a_member_alone_reads_at_once() -> None:
-    """The only voter needs nobody's confirmation."""
+def test_sole_voter_reads_immediately() -> None:
+    """The only voter needs no confirmation."""
     lab = Lab([1])
     lab.elect(1)
     lab[1].node.read_index(b"r")
@@ -118,7 +118,7 @@ def test_a_member_alone_reads_at_once() -> None:
 
 @pytest.mark.parametrize("reader", [2, 3, 4])
 def test_followers_and_learners_read_through_the_leader(reader: int) -> None:
-    """A member that does not lead gets an index from the leader (thesis, end of section 6.4)."""
+    """Followers and learners get their read index from the leader (thesis, end of section 6.4)."""
     lab = Lab([1, 2, 3], learners=[4])
     lab.elect(1)
     lab.propose(1, b"a")
@@ -127,8 +127,8 @@ def test_followers_and_learners_read_through_the_leader(reader: int) -> None:
     assert lab[reader].reads == {b"r": 3}
 
 
-def test_reads_end_with_leadership() -> None:
-    """A leader that steps down refuses the reads that wait, its own and others', so that they are asked again."""
+def test_step_down_refuses_pending_reads() -> None:
+    """A leader that steps down refuses pending local and forwarded reads."""
     bench = _leader()
     bench.node.read_index(b"own")
     bench.step(MessageKind.READ_INDEX, 2, 2, context=b"theirs")
@@ -138,15 +138,15 @@ def test_reads_end_with_leadership() -> None:
 
 
 def test_reads_need_a_leader() -> None:
-    """Without a leader a read is refused at once; asked of a member that does not lead, it is refused by answer."""
+    """A follower without a leader refuses local and forwarded reads."""
     bench = lone([1, 2, 3])
     assert bench.node.read_index(b"r") == Refused(RefusalReason.NO_LEADER)
     (answer,) = bench.step(MessageKind.READ_INDEX, 2, 1, context=b"theirs")
     assert (answer.kind, answer.reject, answer.context) == (MessageKind.READ_INDEX_ANSWER, True, b"theirs")
 
 
-def test_waiting_reads_are_bounded() -> None:
-    """Beyond the bound reads are refused, the own and those of others."""
+def test_pending_read_limit() -> None:
+    """Local and forwarded reads are refused beyond the limit."""
     bench = _leader(max_waiting_reads=2)
     assert bench.node.read_index(b"1") is None
     assert bench.node.read_index(b"2") is None
@@ -155,11 +155,11 @@ def test_waiting_reads_are_bounded() -> None:
     assert [answer.reject for answer in answers if answer.kind is MessageKind.READ_INDEX_ANSWER] == [True]
 
 
-# ---- handing leadership over ---------------------------------------------------------------------
+# ---- leadership transfer -------------------------------------------------------------------------
 
 
-def test_leadership_goes_to_whom_it_is_handed() -> None:
-    """A voter with the whole log is told to campaign, and leads without an election timeout (thesis, 3.10)."""
+def test_leadership_transfer() -> None:
+    """An up-to-date target becomes the leader without an election timeout (thesis, section 3.10)."""
     lab = Lab([1, 2, 3])
     lab.elect(1)
     assert lab[1].node.transfer(3) is None
@@ -167,8 +167,8 @@ def test_leadership_goes_to_whom_it_is_handed() -> None:
     assert lab.leader() == 3
 
 
-def test_the_target_gets_the_whole_log_first() -> None:
-    """A target that lacks entries is told to campaign when it has them (thesis, 3.10, step 2)."""
+def test_transfer_waits_for_target_log() -> None:
+    """A lagging target receives TIMEOUT_NOW only after catching up (thesis, section 3.10, step 2)."""
     bench = _leader()
     bench.node.propose([b"a"])
     bench.node.transfer(2)
@@ -177,8 +177,8 @@ def test_the_target_gets_the_whole_log_first() -> None:
     assert [message.to for message in sent if message.kind is MessageKind.TIMEOUT_NOW] == [2]
 
 
-def test_proposals_wait_while_leadership_is_handed_over() -> None:
-    """No proposal is taken during a transfer, and all are after it was given up (thesis, 3.10, steps 1 and 4)."""
+def test_transfer_blocks_proposals() -> None:
+    """Proposals are refused during a transfer and accepted after it times out (thesis, section 3.10)."""
     bench = _leader()
     bench.node.transfer(2)
     assert bench.node.propose([b"a"]) == Refused(RefusalReason.TRANSFERRING)
@@ -190,8 +190,8 @@ def test_proposals_wait_while_leadership_is_handed_over() -> None:
 
 
 @pytest.mark.parametrize("target", [1, 4, 9])
-def test_leadership_is_handed_to_voters_only(target: int) -> None:
-    """Not to itself, a learner, or nobody."""
+def test_transfer_needs_another_voter(target: int) -> None:
+    """A transfer to the leader itself, a learner or an unknown member is refused."""
     bench = lone([1, 2, 3], learners=[4])
     elect(bench, [1, 2])
     refused = bench.node.transfer(target)
@@ -199,8 +199,8 @@ def test_leadership_is_handed_to_voters_only(target: int) -> None:
     assert refused.reason is RefusalReason.CANNOT_TAKE_OVER
 
 
-def test_leadership_is_not_handed_to_the_silent() -> None:
-    """A voter that has not answered for an election timeout cannot take over."""
+def test_transfer_needs_reachable_target() -> None:
+    """A voter that has not responded for an election timeout cannot take over."""
     bench = _leader()
     for _ in range(11):
         bench.node.tick()
@@ -209,8 +209,8 @@ def test_leadership_is_not_handed_to_the_silent() -> None:
     assert refused == Refused(RefusalReason.CANNOT_TAKE_OVER, "it does not answer")
 
 
-def test_only_the_leader_tells_to_campaign() -> None:
-    """TIMEOUT_NOW from anyone but the present leader is nothing."""
+def test_timeout_now_must_come_from_leader() -> None:
+    """TIMEOUT_NOW is ignored unless it comes from the current leader."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 2)
     bench.step(MessageKind.TIMEOUT_NOW, 3, 2)

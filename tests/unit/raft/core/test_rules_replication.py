@@ -1,4 +1,4 @@
-"""The rules of replication: Raft paper, sections 5.3, 5.4.2 and figure 2; thesis, section 10.2.1."""
+"""Replication rules: Raft paper, sections 5.3 and 5.4.2 and figure 2; thesis, section 10.2.1."""
 
 import pytest
 
@@ -17,8 +17,8 @@ def _log(bench: Bench) -> list[tuple[int, int]]:
 # ---- the follower --------------------------------------------------------------------------------
 
 
-def test_an_append_is_answered_after_the_sync() -> None:
-    """That entries are stored is said once they are on disk (figure 2: stable storage before responding)."""
+def test_append_response_waits_for_sync() -> None:
+    """Entries are only acknowledged once they are durable (figure 2)."""
     bench = lone([1, 2, 3])
     bench.hold_sync = True
     assert bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2)]) == []
@@ -27,8 +27,8 @@ def test_an_append_is_answered_after_the_sync() -> None:
     assert [entry.index for entry in bench.disk.entries] == [2]
 
 
-def test_answers_between_two_syncs_are_one() -> None:
-    """Answers are cumulative, so the last of a turn stands for all."""
+def test_append_responses_are_coalesced() -> None:
+    """One cumulative response acknowledges all appends in a Ready."""
     bench = lone([1, 2, 3])
     bench.hold_sync = True
     for index in range(2, 6):
@@ -47,8 +47,8 @@ def test_answers_between_two_syncs_are_one() -> None:
     assert [answer.index for answer in bench.sync()] == [5]
 
 
-def test_an_append_of_an_earlier_term_changes_nothing() -> None:
-    """A leader of the past stores nothing here (AppendEntries 1)."""
+def test_stale_append_is_ignored() -> None:
+    """An append from an earlier term has no effect (AppendEntries 1)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 5)
     bench.step(MessageKind.APPEND, 3, 4, index=1, log_term=1, entries=[command(2, 4)], commit=2)
@@ -56,8 +56,8 @@ def test_an_append_of_an_earlier_term_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize(("index", "log_term"), [(5, 2), (3, 3), (2, 2)])
-def test_what_does_not_match_before_is_refused(index: int, log_term: int) -> None:
-    """Entries after one that is missing or of another term are not stored (AppendEntries 2)."""
+def test_append_needs_matching_previous_entry(index: int, log_term: int) -> None:
+    """An append is rejected if the previous entry is missing or has another term (AppendEntries 2)."""
     bench = lone([1, 2, 3], entries=[command(2, 1), command(3, 2)])
     (answer,) = bench.step(
         MessageKind.APPEND, 2, 4, index=index, log_term=log_term, entries=[command(index + 1, 4)], commit=9
@@ -67,16 +67,16 @@ def test_what_does_not_match_before_is_refused(index: int, log_term: int) -> Non
     assert bench.node.commit_index == 1
 
 
-def test_what_conflicts_is_replaced_with_all_after_it() -> None:
-    """An entry of another term at the same index goes, and so does what follows (AppendEntries 3)."""
+def test_conflict_truncates_log() -> None:
+    """A conflicting entry is removed with everything after it (AppendEntries 3)."""
     bench = lone([1, 2, 3], entries=[command(2, 1), command(3, 2), command(4, 2), command(5, 2)])
     bench.step(MessageKind.APPEND, 2, 3, index=2, log_term=1, entries=[command(3, 3)])
     assert _log(bench) == [(2, 1), (3, 3)]
     assert [(entry.index, entry.term) for entry in bench.disk.entries] == [(2, 1), (3, 3)]
 
 
-def test_a_late_append_takes_nothing_back() -> None:
-    """An append that brings less than is stored leaves the rest, which may have been acknowledged (AppendEntries 3)."""
+def test_delayed_append_does_not_truncate() -> None:
+    """A delayed append keeps later entries, which may have been acknowledged (AppendEntries 3)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2), command(3, 2), command(4, 2)])
     (answer,) = bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2)])
@@ -84,16 +84,16 @@ def test_a_late_append_takes_nothing_back() -> None:
     assert _log(bench) == [(2, 2), (3, 2), (4, 2)]
 
 
-def test_an_append_of_nothing_takes_nothing_back() -> None:
-    """An append without entries, after an early one, leaves the log as it is (AppendEntries 3)."""
+def test_empty_append_does_not_truncate() -> None:
+    """An empty append at an earlier index leaves the log unchanged (AppendEntries 3)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2), command(3, 2)])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1)
     assert _log(bench) == [(2, 2), (3, 2)]
 
 
-def test_only_what_was_compared_is_committed() -> None:
-    """The leader's commit index counts up to the last entry of its message, not to the end of the log (rule 5)."""
+def test_follower_commits_only_matched_entries() -> None:
+    """A follower commits no further than the last entry of the append (AppendEntries 5)."""
     bench = lone([1, 2, 3], entries=[command(2, 1), command(3, 1), command(4, 1)])
     bench.step(MessageKind.APPEND, 2, 2, index=2, log_term=1, commit=4)
     assert bench.node.commit_index == 2
@@ -101,8 +101,8 @@ def test_only_what_was_compared_is_committed() -> None:
     assert bench.node.commit_index == 3
 
 
-def test_the_commit_index_never_falls() -> None:
-    """A late message with a lower commit index takes nothing back."""
+def test_commit_index_never_decreases() -> None:
+    """A delayed message does not lower the commit index."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2), command(3, 2)], commit=3)
     bench.step(MessageKind.HEARTBEAT, 2, 2, commit=1)
@@ -110,8 +110,8 @@ def test_the_commit_index_never_falls() -> None:
     assert bench.node.commit_index == 3
 
 
-def test_what_is_committed_is_never_replaced() -> None:
-    """A message that would replace a committed entry means that safety is broken: the member stops instead."""
+def test_conflict_with_committed_entry_is_fatal() -> None:
+    """A member stops rather than replace a committed entry."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2), command(3, 2)], commit=3)
     with pytest.raises(SafetyBroken, match="entry 3"):
@@ -119,7 +119,7 @@ def test_what_is_committed_is_never_replaced() -> None:
 
 
 def test_two_leaders_in_a_term_stop_a_member() -> None:
-    """There is one leader in a term at most (figure 3); a member that sees two does not choose."""
+    """A member stops if it sees two leaders in one term (figure 3)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 2)
     with pytest.raises(SafetyBroken, match="both lead in term 2"):
@@ -127,7 +127,7 @@ def test_two_leaders_in_a_term_stop_a_member() -> None:
 
 
 def test_entries_are_applied_in_order_once() -> None:
-    """Every committed entry is handed out once, in order, whatever arrives twice (section 5.3)."""
+    """Committed entries are applied once and in order, despite duplicate messages (section 5.3)."""
     bench = lone([1, 2, 3])
     first, second = [command(2, 2), command(3, 2)], [command(4, 2)]
     for _ in range(2):
@@ -137,7 +137,7 @@ def test_entries_are_applied_in_order_once() -> None:
 
 
 def test_hints_skip_whole_terms() -> None:
-    """A refusal names the last place where the logs may agree, a term at a time (end of section 5.3)."""
+    """A rejection hints at the last possible match, skipping whole terms (end of section 5.3)."""
     entries = [command(index, 2) for index in range(2, 8)] + [command(index, 5) for index in range(8, 12)]
     bench = lone([1, 2, 3], entries=entries)
     (answer,) = bench.step(MessageKind.APPEND, 2, 6, index=11, log_term=4)
@@ -149,15 +149,15 @@ def test_hints_skip_whole_terms() -> None:
 # ---- the leader ----------------------------------------------------------------------------------
 
 
-def test_only_a_leader_takes_proposals() -> None:
-    """Anyone else refuses before anything is written."""
+def test_follower_refuses_proposals() -> None:
+    """A follower refuses a proposal without appending it."""
     bench = lone([1, 2, 3])
     assert bench.node.propose([b"a"]) == Refused(RefusalReason.NOT_LEADER)
     assert bench.node.last_index == 1
 
 
-def test_entries_leave_before_the_leaders_own_sync() -> None:
-    """Followers write while the leader does (thesis, section 10.2.1)."""
+def test_leader_replicates_before_own_sync() -> None:
+    """Followers write in parallel with the leader (thesis, section 10.2.1)."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2, 3)
@@ -169,7 +169,7 @@ def test_entries_leave_before_the_leaders_own_sync() -> None:
 
 
 def test_the_leaders_own_entry_counts_after_its_sync() -> None:
-    """What the leader has not synced is not on a majority by its own copy (thesis, section 10.2.1)."""
+    """The leader's copy only counts towards the quorum once it is durable (thesis, section 10.2.1)."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -182,8 +182,8 @@ def test_the_leaders_own_entry_counts_after_its_sync() -> None:
     assert bench.node.commit_index == 3
 
 
-def test_a_majority_of_others_commits_without_the_leaders_disk() -> None:
-    """A majority is a majority, though the leader is not in it (thesis, section 10.2.1)."""
+def test_followers_can_commit_without_leader_sync() -> None:
+    """The committing majority need not include the leader (thesis, section 10.2.1)."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -194,8 +194,8 @@ def test_a_majority_of_others_commits_without_the_leaders_disk() -> None:
     assert bench.node.commit_index == 3
 
 
-def test_a_sync_of_what_was_replaced_does_not_count() -> None:
-    """A sync that returns late speaks of entries that are no longer in the log."""
+def test_sync_of_replaced_entries_is_ignored() -> None:
+    """A late sync of entries that were replaced does not advance the persisted index."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     bench.hold_sync = True
@@ -208,8 +208,8 @@ def test_a_sync_of_what_was_replaced_does_not_count() -> None:
 
 
 @pytest.mark.parametrize(("voters", "needed"), [(2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
-def test_more_than_half_must_have_an_entry(voters: int, needed: int) -> None:
-    """An entry is committed when more than half of all voters have it, the leader among them (section 5.3)."""
+def test_commit_needs_majority(voters: int, needed: int) -> None:
+    """An entry is committed once more than half of the voters have it (section 5.3)."""
     bench = lone(range(1, voters + 1))
     elect(bench, range(1, voters // 2 + 2))
     for follower in range(2, needed + 1):
@@ -220,7 +220,7 @@ def test_more_than_half_must_have_an_entry(voters: int, needed: int) -> None:
 
 
 def test_entries_of_an_earlier_term_are_not_committed_by_counting() -> None:
-    """Figure 8: an old entry on a majority is committed with one of the present term, not before (5.4.2)."""
+    """An entry from an earlier term only commits along with one from the current term (section 5.4.2)."""
     bench = lone([1, 2, 3, 4, 5], entries=[command(2, 2)])
     elect(bench, [1, 2, 3])
     assert bench.node.last_index == 3
@@ -230,15 +230,15 @@ def test_entries_of_an_earlier_term_are_not_committed_by_counting() -> None:
     assert bench.node.commit_index == 3
 
 
-def test_the_whole_of_figure_8() -> None:
-    """The story of figure 8: an entry on a majority is replaced after all, and nobody had applied it (5.4.2)."""
+def test_figure_8() -> None:
+    """In figure 8, an entry stored on a majority is overwritten without ever being applied (section 5.4.2)."""
     lab = Lab([1, 2, 3, 4, 5], max_append_bytes=1)
     lab.elect(1)
-    # (a) 1 leads and writes entry 3 on itself and 2.
+    # (a) Leader 1 replicates entry 3 to member 2.
     lab.cut |= {(1, each) for each in (3, 4, 5)}
     lab.propose(1, b"two")
     assert [lab[each].node.last_index for each in range(1, 6)] == [3, 3, 2, 2, 2]
-    # (b) 1 crashes; 5 is elected by 3, 4 and itself, and writes another entry 3 on itself.
+    # (b) 1 crashes. 5 is elected by 3, 4 and itself, and appends a different entry 3.
     lab.isolate(1)
     for each in (2, 3, 4, 5):
         lab.restart(each)
@@ -247,13 +247,13 @@ def test_the_whole_of_figure_8() -> None:
     lab.deliver_until(lambda: lab[5].node.role is Role.LEADER)
     lab.turn(5)
     lab.queue.clear()
-    # (c) 5 crashes; 1 is back, is elected, and brings its old entry 3 to 3: a majority has it.
+    # (c) 5 crashes. 1 is re-elected and replicates its entry 3 to member 3, so a majority has it.
     lab.heal()
     lab.isolate(5)
     for each in (1, 2, 3, 4, 5):
         lab.restart(each)
     lab[1].node.campaign()
-    lab.deliver()  # in which it learns of the term of 5
+    lab.deliver()  # 1 learns the term of 5
     lab[1].node.campaign()
     lab.deliver_until(lambda: lab[1].node.role is Role.LEADER and lab[3].node.last_index == 3)
     lab.deliver_until(lambda: {peer.match for peer in lab[1].node.peers() if peer.raft_id in {2, 3}} >= {3})
@@ -275,8 +275,8 @@ def test_the_whole_of_figure_8() -> None:
     assert all(history == longest[-len(history) :] or history == longest for history in histories)
 
 
-def test_an_answer_of_an_earlier_term_does_not_count() -> None:
-    """That a follower stored entries of an earlier leadership says nothing about those at the same index now."""
+def test_stale_append_response_is_ignored() -> None:
+    """An acknowledgement from an earlier term does not advance the match index."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     bench.node.propose([b"lost"] * 3)
@@ -296,16 +296,16 @@ def test_an_answer_of_an_earlier_term_does_not_count() -> None:
     assert {peer.match for peer in bench.node.peers()} == {0}
 
 
-def test_an_answer_for_what_was_never_sent_does_not_count() -> None:
-    """A match beyond the leader's log is none."""
+def test_response_beyond_log_is_ignored() -> None:
+    """An acknowledgement beyond the leader's log is ignored."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     bench.step(MessageKind.APPEND_ANSWER, 2, 2, index=99)
     assert {peer.match for peer in bench.node.peers()} == {0}
 
 
-def test_a_heartbeat_commits_no_further_than_what_matches() -> None:
-    """A follower that has entries of another leader must not commit them by a heartbeat."""
+def test_heartbeat_commit_is_capped_at_match() -> None:
+    """The commit index in a heartbeat is capped at the follower's match index."""
     bench = lone([1, 2, 3], heartbeat_ticks=1)
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -318,8 +318,8 @@ def test_a_heartbeat_commits_no_further_than_what_matches() -> None:
     assert commits == {2: 3, 3: 0}
 
 
-def test_the_story_of_a_heartbeat_that_knows_too_much() -> None:
-    """Entries of an old leader on a follower are not committed by the new leader's heartbeats."""
+def test_heartbeat_does_not_commit_stale_entries() -> None:
+    """A new leader's heartbeat does not commit a follower's entries from the old leader."""
     lab = Lab([1, 2, 3])
     lab.elect(1)
     lab.isolate(1)
@@ -340,8 +340,8 @@ def test_the_story_of_a_heartbeat_that_knows_too_much() -> None:
     assert b"old" not in [entry.data for entry in lab[1].applied]
 
 
-def test_a_late_refusal_changes_nothing() -> None:
-    """A refusal of what has matched since does not make the leader start over."""
+def test_stale_rejection_is_ignored() -> None:
+    """A rejection of an entry that has since matched does not restart probing."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -350,8 +350,8 @@ def test_a_late_refusal_changes_nothing() -> None:
     assert (peer.match, peer.pace.value) == (2, "replicate")
 
 
-def test_the_hard_state_stands_before_the_entries() -> None:
-    """A batch that is cut short never holds an entry of a term that the hard state does not know."""
+def test_hard_state_precedes_entries() -> None:
+    """A truncated batch never contains an entry with a higher term than the hard state."""
     whole = encode_batch(WriteBatch(HardState(3, 1, 1), (command(2, 3, b"data"),)))
     alone = encode_batch(WriteBatch(HardState(3, 1, 1), ()))
     assert whole.startswith(alone)
@@ -369,8 +369,8 @@ def test_a_term_is_written_no_later_than_its_entries() -> None:
     assert ready.hard_state.term == 7
 
 
-def test_a_commit_index_alone_asks_for_no_sync() -> None:
-    """The commit index on disk is a hint: a Ready that changes nothing else may wait with it."""
+def test_commit_index_needs_no_sync() -> None:
+    """A Ready that only changes the commit index needs no sync."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2)])
     bench.hold_sync = True
@@ -378,11 +378,11 @@ def test_a_commit_index_alone_asks_for_no_sync() -> None:
     assert [ready.must_sync for ready in bench.unsynced] == [False]
 
 
-# ---- bounds --------------------------------------------------------------------------------------
+# ---- limits --------------------------------------------------------------------------------------
 
 
-def test_proposals_are_taken_whole_and_numbered() -> None:
-    """A batch becomes entries one after the other, and the answer says where."""
+def test_batch_gets_consecutive_indexes() -> None:
+    """A batch is appended as consecutive entries, and the result gives their range."""
     bench = lone([1])
     bench.node.campaign()
     bench.turn()
@@ -395,8 +395,8 @@ def test_proposals_are_taken_whole_and_numbered() -> None:
     ]
 
 
-def test_uncommitted_data_is_bounded() -> None:
-    """Beyond the bound proposals are refused whole, until something commits; one alone is always taken."""
+def test_uncommitted_data_limit() -> None:
+    """Proposals beyond the limit are refused until entries commit. The first is always accepted."""
     bench = lone([1, 2, 3], max_uncommitted_bytes=10)
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -407,8 +407,8 @@ def test_uncommitted_data_is_bounded() -> None:
     assert isinstance(bench.node.propose([b"y"]), Proposed)
 
 
-def test_a_silent_follower_gets_no_more_than_the_window() -> None:
-    """Unanswered appends are bounded in number and bytes, each in size."""
+def test_inflight_limits() -> None:
+    """Unacknowledged appends are limited in number, individual size and total size."""
     bench = lone([1, 2, 3], max_append_bytes=20, max_inflight_appends=4, max_inflight_bytes=60)
     elect(bench, [1, 2])
     acknowledge(bench, 2, 3)
@@ -420,8 +420,8 @@ def test_a_silent_follower_gets_no_more_than_the_window() -> None:
     assert sum(1 for message in bench.turn() if message.to == 2) <= 4
 
 
-def test_what_is_handed_out_to_apply_is_bounded() -> None:
-    """Committed entries come in pieces of bounded size, at least one at a time."""
+def test_committed_entries_per_ready_limit() -> None:
+    """Each Ready returns a limited amount of committed data."""
     bench = lone([1], max_apply_bytes=25)
     bench.node.campaign()
     bench.turn()
@@ -436,8 +436,8 @@ def test_what_is_handed_out_to_apply_is_bounded() -> None:
     assert max(sizes) <= 25
 
 
-def test_a_follower_that_lost_messages_is_sent_them_again() -> None:
-    """Told that messages to a follower were dropped, the leader goes back to what is known to match."""
+def test_dropped_appends_are_resent() -> None:
+    """After messages are dropped, the leader resumes from the match index."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2, 3)
@@ -451,15 +451,15 @@ def test_a_follower_that_lost_messages_is_sent_them_again() -> None:
     assert [message.to for message in bench.turn()] == [3]
 
 
-def test_old_entries_leave_memory() -> None:
-    """Entries that are applied and on disk are kept up to a bound and asked of the log view beyond it."""
+def test_old_entries_are_evicted() -> None:
+    """Applied, persisted entries are evicted from memory once a snapshot covers them."""
     bench = lone([1], memory_bytes=100)
     bench.node.campaign()
     bench.turn()
     for _ in range(10):
         bench.node.propose([b"0123456789"] * 10)
         bench.turn()
-    # Without a view of the log they stay until a snapshot covers them.
+    # Without a log view, only a snapshot allows eviction.
     assert len(_log(bench)) > 100
     lab = Lab([1], memory_bytes=100)
     lab.elect(1)
@@ -469,8 +469,8 @@ def test_old_entries_leave_memory() -> None:
     assert len(_log(lab[1])) == 0
 
 
-def test_followers_learn_of_a_commit_index_when_the_driver_says_so() -> None:
-    """With lazy commits nothing is sent for a commit index alone until it is announced, and then once."""
+def test_lazy_commit_waits_for_announcement() -> None:
+    """With lazy commits, a new commit index is sent once, when the driver announces it."""
     lab = Lab([1, 2, 3], lazy_commit=True)
     lab.elect(1)
     lab.propose(1, b"a")

@@ -1,4 +1,4 @@
-"""The rules of snapshots: Raft paper, section 7 and figure 13."""
+"""Snapshot rules: Raft paper, section 7 and figure 13."""
 
 import pytest
 
@@ -14,8 +14,8 @@ def _meta(index: int, term: int) -> SnapshotMeta:
     return SnapshotMeta(index, term, members([1, 2, 3]))
 
 
-def test_a_snapshot_ahead_replaces_the_log() -> None:
-    """A snapshot that covers what is not known here takes the place of the log, and is answered after its sync."""
+def test_newer_snapshot_replaces_log() -> None:
+    """A snapshot beyond the log replaces it and is acknowledged after the sync."""
     bench = lone([1, 2, 3], entries=[command(2, 1)])
     bench.hold_sync = True
     assert bench.step(MessageKind.SNAPSHOT, 2, 3, snapshot=_meta(9, 3)) == []
@@ -26,8 +26,8 @@ def test_a_snapshot_ahead_replaces_the_log() -> None:
     assert bench.disk.entries == []
 
 
-def test_a_snapshot_that_the_log_holds_keeps_what_follows() -> None:
-    """When the log has the snapshot's last entry, what comes after may have been acknowledged and stays (rule 6)."""
+def test_matching_snapshot_keeps_later_entries() -> None:
+    """If the log contains a snapshot's last entry, later entries are kept (figure 13, rule 6)."""
     bench = lone([1, 2, 3])
     bench.step(
         MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2), command(3, 2), command(4, 2)], commit=1
@@ -38,8 +38,8 @@ def test_a_snapshot_that_the_log_holds_keeps_what_follows() -> None:
     assert [entry.index for entry in bench.disk.entries] == [2, 3, 4]
 
 
-def test_a_snapshot_commits_only_what_matches_it() -> None:
-    """Entries of another term under a snapshot's index go; they are not committed because the index is."""
+def test_snapshot_discards_conflicting_entries() -> None:
+    """Entries that conflict with a snapshot are discarded, not committed."""
     bench = lone([1, 2, 3], entries=[command(2, 2), command(3, 2), command(4, 2)])
     bench.step(MessageKind.SNAPSHOT, 2, 5, snapshot=_meta(3, 4))
     assert bench.applied == []
@@ -47,8 +47,8 @@ def test_a_snapshot_commits_only_what_matches_it() -> None:
     assert bench.disk.entries == []
 
 
-def test_a_snapshot_of_the_past_changes_nothing() -> None:
-    """A snapshot behind the commit index is answered with that index (late or doubled message)."""
+def test_outdated_snapshot_is_ignored() -> None:
+    """A snapshot behind the commit index is ignored, and the response carries that index."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.APPEND, 2, 2, index=1, log_term=1, entries=[command(2, 2), command(3, 2)], commit=3)
     (answer,) = bench.step(MessageKind.SNAPSHOT, 2, 2, snapshot=_meta(2, 2))
@@ -56,23 +56,23 @@ def test_a_snapshot_of_the_past_changes_nothing() -> None:
     assert bench.disk.snapshot == founding([1, 2, 3])
 
 
-def test_a_snapshot_of_an_earlier_term_changes_nothing() -> None:
-    """A leader of the past installs nothing here (figure 13, rule 1)."""
+def test_snapshot_from_stale_leader_is_ignored() -> None:
+    """A snapshot sent in an earlier term has no effect (figure 13, rule 1)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.HEARTBEAT, 2, 5)
     bench.step(MessageKind.SNAPSHOT, 3, 4, snapshot=_meta(9, 4))
     assert bench.node.last_index == 1
 
 
-def test_a_snapshot_brings_the_members() -> None:
-    """The members are those of the snapshot, not what was known before (section 7)."""
+def test_snapshot_replaces_membership() -> None:
+    """A member adopts the membership of an installed snapshot (section 7)."""
     bench = lone([1, 2, 3])
     bench.step(MessageKind.SNAPSHOT, 2, 3, snapshot=SnapshotMeta(9, 3, members([1, 4, 5], removed=[2])))
     assert bench.node.membership == members([1, 4, 5], removed=[2])
 
 
 def test_nothing_is_applied_before_the_snapshot_is_installed() -> None:
-    """Entries after a snapshot wait for the state machine to be restored, and its member does not campaign."""
+    """A member neither applies entries nor campaigns while it installs a snapshot."""
     bench = lone([1, 2, 3])
     bench.hold_sync = True
     bench.step(MessageKind.SNAPSHOT, 2, 3, snapshot=_meta(9, 3))
@@ -87,8 +87,8 @@ def test_nothing_is_applied_before_the_snapshot_is_installed() -> None:
     assert [entry.index for entry in bench.applied] == [10]
 
 
-def test_a_follower_that_needs_what_is_gone_gets_a_snapshot() -> None:
-    """Where entries are held no longer the leader sends its snapshot, and no entries meanwhile (section 7)."""
+def test_lagging_follower_receives_snapshot() -> None:
+    """The leader sends a snapshot when a follower needs compacted entries (section 7)."""
     lab = Lab([1, 2, 3])
     lab.elect(1)
     lab.isolate(3)
@@ -102,8 +102,8 @@ def test_a_follower_that_needs_what_is_gone_gets_a_snapshot() -> None:
     assert [entry.data for entry in lab[3].applied] == [b"d"]
 
 
-def test_while_a_snapshot_is_under_way_nothing_else_is_sent() -> None:
-    """One snapshot at a time, and no appends beside it; a failure leads to another after the next sign of life."""
+def test_snapshot_pauses_replication() -> None:
+    """No appends are sent during a snapshot. A failed one is retried after the next response."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -125,8 +125,8 @@ def test_while_a_snapshot_is_under_way_nothing_else_is_sent() -> None:
     assert [(message.kind, message.index) for message in after] == [(MessageKind.APPEND, 5)]
 
 
-def test_an_answer_ends_the_wait_for_a_snapshot() -> None:
-    """A follower that says it has the snapshot is sent entries, whether or not the driver reported."""
+def test_acknowledged_snapshot_resumes_replication() -> None:
+    """Replication resumes once the follower acknowledges a snapshot, even without a report."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -137,8 +137,8 @@ def test_an_answer_ends_the_wait_for_a_snapshot() -> None:
     assert {peer.pace for peer in bench.node.peers()} == {Pace.REPLICATE}
 
 
-def test_no_snapshot_for_the_unreachable() -> None:
-    """A member that has not been heard of is not sent a snapshot, which it could not receive."""
+def test_no_snapshot_for_unreachable_follower() -> None:
+    """An unreachable member is not sent a snapshot."""
     bench = lone([1, 2, 3])
     elect(bench, [1, 2])
     acknowledge(bench, 2)
@@ -152,8 +152,8 @@ def test_no_snapshot_for_the_unreachable() -> None:
     assert MessageKind.SNAPSHOT not in {message.kind for message in bench.turn()}
 
 
-def test_a_start_goes_on_after_the_snapshot() -> None:
-    """A member with a snapshot and entries around it applies those after it, and knows those before."""
+def test_recovery_resumes_after_snapshot() -> None:
+    """A restarted member applies the entries after its snapshot and retains those before it."""
     entries = [command(index, 2) for index in range(5, 12)]
     bench = Bench(Disk(HardState(2, 0, 10), _meta(8, 2), entries), 1)
     bench.turn()
@@ -162,20 +162,20 @@ def test_a_start_goes_on_after_the_snapshot() -> None:
     assert bench.node._state.log.term(4) is None
 
 
-def test_a_start_refuses_a_log_with_a_hole_after_the_snapshot() -> None:
-    """Entries that begin after the one that follows the snapshot mean that some are lost."""
+def test_recovery_rejects_gap_after_snapshot() -> None:
+    """Recovery fails if entries are missing between the snapshot and the log."""
     with pytest.raises(ValueError, match="entries 9 to 10"):
         Bench(Disk(HardState(2, 0, 10), _meta(8, 2), [command(11, 2)]), 1)
 
 
-def test_a_start_refuses_a_log_that_contradicts_the_snapshot() -> None:
-    """A log whose entry at the snapshot's index is of another term was not written by this member."""
+def test_recovery_rejects_log_conflicting_with_snapshot() -> None:
+    """Recovery fails if the log has a different term at the snapshot's index."""
     with pytest.raises(ValueError, match="entry 8 is of term 1, the snapshot of term 2"):
         Bench(Disk(HardState(2, 0, 10), _meta(8, 2), [command(index, 1) for index in range(7, 10)]), 1)
 
 
-def test_entries_are_dropped_only_behind_a_snapshot() -> None:
-    """Whatever the driver says is gone, the core forgets nothing that is unapplied or ahead of its snapshot."""
+def test_compaction_stops_at_snapshot() -> None:
+    """The core never drops entries after its snapshot, whatever the driver reports."""
     lab = Lab([1])
     lab.elect(1)
     lab.propose(1, b"a", b"b")

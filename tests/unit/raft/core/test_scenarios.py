@@ -1,6 +1,6 @@
-"""Stories told in scripts with golden text: `scenarios/*.txt`.
+"""Golden tests for the scenarios in `scenarios/*.txt`.
 
-ORCH_REWRITE=1 writes the text anew, for a person to judge.
+Set ORCH_REWRITE=1 to regenerate the expected output, then review the diff.
 """
 
 import os
@@ -14,8 +14,8 @@ _FILES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", _FILES, ids=lambda path: path.stem)
-def test_what_happens_is_what_the_scenario_tells(path: Path) -> None:
-    """Each command of a scenario brings about exactly the messages, writes and changes that stand below it."""
+def test_scenario(path: Path) -> None:
+    """Each command produces exactly the messages, writes and role changes listed below it."""
     text = path.read_text()
     script = Script()
     happened = [Block(block.comment, block.command, script.run(block.command)) for block in parse(text)]
