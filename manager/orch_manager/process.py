@@ -320,7 +320,7 @@ class Manager:
                     _log.info("data keys sealed" if wanted else "data keys unsealed", node=self._options.node_id)
                     if rotated:
                         # Whoever had the old unlock key and a copy of the disk has the old data key.
-                        await engine.change_data_key()
+                        await engine.rotate_data_key()
                         _log.info("data key changed", node=self._options.node_id)
                 await signal.wait(_SEAL_CHECK_S)
 

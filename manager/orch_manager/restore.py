@@ -30,7 +30,7 @@ from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import Member
 from orch_raft.errors import RaftError
 from orch_raft.recovery import TERMS_AHEAD
-from orch_raft.storage import found_cluster
+from orch_raft.storage import bootstrap_cluster
 from orch_rpc.addresses import parse_address
 from orch_rpc.backups import Backup, read_backup
 from orch_rpc.certificates import new_key, new_request
@@ -91,7 +91,7 @@ def write(restored: Restored, backup: Backup, state_dir: Path, identity_dir: Pat
     state = State()
     for item in restored.objects:
         state.put(item)
-    found_cluster(
+    bootstrap_cluster(
         state_dir,
         Member(random.SystemRandom().getrandbits(63) or 1, restored.node.id, address),
         write_state=snapshot_writer(state, backup.header.index),

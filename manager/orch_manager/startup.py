@@ -15,7 +15,7 @@ from orch_proto.objects_pb2 import StoreChanges
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import ConsensusEngine, Member, Observer, StateMachine
 from orch_raft.recovery import force_new_cluster
-from orch_raft.storage import check_unlock_key, found_cluster, is_founded, is_locked, prepare_joiner
+from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_initialised, is_locked, prepare_joiner
 from orch_raft.transport.interface import Transport
 
 _log = logs.get("manager")
@@ -70,10 +70,10 @@ async def begin(beginning: StartupOptions, transport: Transport | None) -> Prepa
 def _begin(beginning: StartupOptions, transport: Transport | None) -> PreparedState:
     folder = beginning.state_dir
     unlock_key = _unlock_key(beginning.unlock_key_file)
-    is_new = not is_founded(folder)
+    is_new = not is_initialised(folder)
     founding = _founding_objects(beginning.bootstrap, is_new=is_new)
     if is_new and founding is not None:
-        found_cluster(folder, _own_member(beginning))
+        bootstrap_cluster(folder, _own_member(beginning))
     elif is_new and beginning.join:
         prepare_joiner(folder, _new_raft_id())
     elif not is_new and is_locked(folder):

@@ -10,7 +10,7 @@ from orch_raft.core.ready import ConfirmedRead
 from orch_raft.errors import EngineStopped, ReadUnconfirmed
 
 #: Retry interval for ReadIndex, since the request or its response can be lost.
-_ASK_AGAIN_S = 0.25
+_RETRY_INTERVAL_S = 0.25
 
 
 @dataclass(slots=True, eq=False)
@@ -19,7 +19,7 @@ class _Round:
 
     context: bytes
     readers: list[asyncio.Future[int]] = field(default_factory=list)
-    asked_s: float = 0.0
+    requested_s: float = 0.0
 
 
 class ReadBarriers:
@@ -27,34 +27,29 @@ class ReadBarriers:
 
     def __init__(self) -> None:
         #: Unique to this run, so that responses to requests from before a restart are ignored.
-        self._life = secrets.token_bytes(8)
+        self._run_id = secrets.token_bytes(8)
         self._count = 0
-        self._gathering: list[asyncio.Future[int]] = []
+        self._queued: list[asyncio.Future[int]] = []
         self._rounds: dict[bytes, _Round] = {}
         self._confirmed: list[tuple[int, list[asyncio.Future[int]]]] = []
 
-    @property
-    def has_work(self) -> bool:
-        """Whether readers wait for a question to be asked."""
-        return bool(self._gathering)
-
     def add(self, reader: asyncio.Future[int]) -> None:
         """Queues a reader for the next request."""
-        self._gathering.append(reader)
+        self._queued.append(reader)
 
-    def ask(self, core: RaftNode) -> None:
+    def send_requests(self, core: RaftNode) -> None:
         """Sends a ReadIndex request for new readers and retries unanswered requests."""
         now_s = time.monotonic()
-        if self._gathering:
+        if self._queued:
             self._count += 1
-            context = self._life + self._count.to_bytes(8, "big")
-            self._rounds[context] = _Round(context, self._gathering)
-            self._gathering = []
+            context = self._run_id + self._count.to_bytes(8, "big")
+            self._rounds[context] = _Round(context, self._queued)
+            self._queued = []
         for context, waiting in list(self._rounds.items()):
             if all(reader.done() for reader in waiting.readers):
                 del self._rounds[context]
-            elif now_s - waiting.asked_s >= _ASK_AGAIN_S and core.read_index(context) is None:
-                waiting.asked_s = now_s
+            elif now_s - waiting.requested_s >= _RETRY_INTERVAL_S and core.read_index(context) is None:
+                waiting.requested_s = now_s
 
     def confirm(self, read: ConfirmedRead) -> None:
         """Records that a quorum confirmed a read index."""
@@ -75,9 +70,9 @@ class ReadBarriers:
 
     def stop(self, error: EngineStopped | ReadUnconfirmed) -> None:
         """Fails all waiting readers."""
-        readers = [*self._gathering, *(each for waiting in self._rounds.values() for each in waiting.readers)]
+        readers = [*self._queued, *(each for waiting in self._rounds.values() for each in waiting.readers)]
         readers += [each for _, confirmed in self._confirmed for each in confirmed]
-        self._gathering, self._rounds, self._confirmed = [], {}, []
+        self._queued, self._rounds, self._confirmed = [], {}, []
         for reader in readers:
             if not reader.done():
                 reader.set_exception(error)

@@ -100,7 +100,7 @@ class PeerProgress:
     #: Highest index known to be persisted on the member.
     match_index: int
     #: The replication state: "probe", "replicate" or "snapshot".
-    pace: str
+    state: str
     #: Whether the member responded within the last election timeout.
     reachable: bool
     #: Whether the member has caught up enough to be promoted.
@@ -178,7 +178,7 @@ class Observer:
     def proposal_failed(self, error_name: str) -> None:
         """Records the class name of the error that a proposal raised."""
 
-    def election_begun(self) -> None:
+    def election_started(self) -> None:
         """Records that this member started a campaign."""
 
     def loop_stalled(self, duration_s: float) -> None:

@@ -54,17 +54,17 @@ class ProposalQueueFull(ProposalError):
 class ProposalOutcomeUnknown(ProposalError):
     """A proposal may or may not have been committed."""
 
-    def __init__(self, why: str) -> None:
+    def __init__(self, reason: str) -> None:
         super().__init__(
-            f"the outcome of the write is unknown: {why}; it may still take effect, so check the state before retrying"
+            f"the outcome of the write is unknown: {reason}; it may still take effect, so check the state before retrying"
         )
 
 
 class EngineStopped(ProposalError):
     """The engine was not started, was stopped, or has failed."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"consensus is not running: {why}; restart the manager")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"consensus is not running: {reason}; restart the manager")
 
 
 class ReadUnconfirmed(ProposalError):
@@ -72,8 +72,10 @@ class ReadUnconfirmed(ProposalError):
 
     def __init__(self, leader_id: int | None) -> None:
         self.leader_id = leader_id
-        who = "no leader is known" if leader_id is None else f"the leader (member {leader_id:x}) did not confirm it"
-        super().__init__(f"cannot guarantee an up-to-date read: {who}; try again, or use --stale to accept stale data")
+        reason = "no leader is known" if leader_id is None else f"the leader (member {leader_id:x}) did not confirm it"
+        super().__init__(
+            f"cannot guarantee an up-to-date read: {reason}; try again, or use --stale to accept stale data"
+        )
 
 
 class MembershipError(RaftError):
@@ -88,29 +90,31 @@ class StorageError(RaftError):
     """The state directory is unusable."""
 
 
-class NotFounded(StorageError):
+class NotInitialised(StorageError):
     """The state directory does not contain a cluster."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(f"no cluster in {folder}: it contains no snapshot and no log; create or join a cluster first")
+    def __init__(self, directory: Path) -> None:
+        super().__init__(
+            f"no cluster in {directory}: it contains no snapshot and no log; create or join a cluster first"
+        )
 
 
-class AlreadyFounded(StorageError):
+class AlreadyInitialised(StorageError):
     """The state directory already contains a cluster."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"cannot create a cluster in {folder}: it already contains one; leave that cluster first, or use "
+            f"cannot create a cluster in {directory}: it already contains one; leave that cluster first, or use "
             "another directory"
         )
 
 
-class FolderInUse(StorageError):
+class DirectoryInUse(StorageError):
     """Another process has locked the state directory."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"cannot open {folder}: another process has locked it; stop the other manager, or use another directory"
+            f"cannot open {directory}: another process has locked it; stop the other manager, or use another directory"
         )
 
 
@@ -121,9 +125,9 @@ class DataKeyError(StorageError):
 class StateLocked(DataKeyError):
     """The data key is sealed with the cluster's unlock key (autolock)."""
 
-    def __init__(self, file: Path, why: str) -> None:
+    def __init__(self, file: Path, reason: str) -> None:
         super().__init__(
-            f"cannot decrypt the state directory: {file} is sealed and {why}; run `orch cluster unlock` with "
+            f"cannot decrypt the state directory: {file} is sealed and {reason}; run `orch cluster unlock` with "
             "the cluster's unlock key"
         )
 
@@ -131,13 +135,13 @@ class StateLocked(DataKeyError):
 class LogCorrupt(StorageError):
     """An acknowledged log record cannot be read."""
 
-    def __init__(self, file: Path, offset_bytes: int, why: str) -> None:
+    def __init__(self, file: Path, offset_bytes: int, reason: str) -> None:
         #: The corrupt segment.
         self.file = file
         #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
         super().__init__(
-            f"the log is corrupt: {file} at byte {offset_bytes}: {why}; nothing was changed. Check the disk, "
+            f"the log is corrupt: {file} at byte {offset_bytes}: {reason}; nothing was changed. Check the disk, "
             "then restore this manager from a backup, or remove it and rejoin the cluster"
         )
 
@@ -145,13 +149,13 @@ class LogCorrupt(StorageError):
 class SnapshotCorrupt(StorageError):
     """A snapshot cannot be read back."""
 
-    def __init__(self, file: Path, offset_bytes: int, why: str) -> None:
+    def __init__(self, file: Path, offset_bytes: int, reason: str) -> None:
         #: The corrupt snapshot.
         self.file = file
         #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
         super().__init__(
-            f"the snapshot is corrupt: {file} at byte {offset_bytes}: {why}; nothing was changed. Check the "
+            f"the snapshot is corrupt: {file} at byte {offset_bytes}: {reason}; nothing was changed. Check the "
             "disk, then restore this manager from a backup, or remove it and rejoin the cluster"
         )
 
@@ -207,7 +211,7 @@ class Removed(FatalError):
         )
 
 
-class EngineDefect(FatalError):
+class InternalEngineError(FatalError):
     """The engine raised an unexpected exception, so its in-memory state cannot be trusted."""
 
     def __init__(self, cause: BaseException) -> None:
@@ -217,7 +221,7 @@ class EngineDefect(FatalError):
         )
 
 
-class SafetyBroken(FatalError):
+class SafetyViolation(FatalError):
     """A Raft safety property was violated. Raised before anything is overwritten."""
 
     def __init__(self, what: str) -> None:

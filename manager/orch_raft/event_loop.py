@@ -1,32 +1,47 @@
 """The loop that drives the Raft core on the asyncio event loop.
 
 Each iteration steps incoming messages, submits proposals and processes the resulting Readys. Slow work runs in threads:
-log writes in `log_writing` and snapshots in `snapshotting`.
+log writes in `log_writer` and snapshots in `snapshotting`.
 """
 
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import BinaryIO
 
 from orch_model.support import logs
-from orch_raft.applying import Applier
+from orch_raft.applier import Applier
 from orch_raft.barriers import ReadBarriers
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import Ready, Refused
-from orch_raft.engine import Observer, Role, SnapshotInstaller, StateMachine
-from orch_raft.errors import EngineDefect, EngineStopped, FatalError, NotLeader, Removed
+from orch_raft.engine import (
+    EngineStatus,
+    MembershipChange,
+    Observer,
+    PeerProgress,
+    Role,
+    SnapshotInstaller,
+    StateMachine,
+)
+from orch_raft.errors import (
+    EngineStopped,
+    FatalError,
+    InternalEngineError,
+    NotLeader,
+    ProposalQueueFull,
+    ProposalTooLarge,
+    Removed,
+)
 from orch_raft.inbox import Inbox
-from orch_raft.leadership import LeadershipFeed
 from orch_raft.limits import EngineOptions
 from orch_raft.log_worker import LogWorker
-from orch_raft.log_writing import LogWriting
+from orch_raft.log_writer import LogWriter
 from orch_raft.membership import SnapshotMeta
-from orch_raft.proposals import ProposalBook
-from orch_raft.role_tracker import Standing
+from orch_raft.proposals import Proposal, ProposalTracker
+from orch_raft.role_tracker import LeadershipFeed, RoleTracker
 from orch_raft.snapshotting import IncomingSnapshots, Snapshotter
 from orch_raft.storage import Storage
 from orch_raft.transport.interface import Transport
@@ -35,14 +50,14 @@ from orch_raft.watchdog import LoopWatchdog
 _log = logs.get("raft")
 
 
-class Turns:
+class RaftLoop:
     """A running member, from recovery until it stops or fails.
 
     Args:
         core: The recovered core. Only the loop may use it from now on.
         snapshot: The snapshot that the state machine was restored from.
         feed: Receives leadership changes.
-        failed: Called once on a fatal error.
+        on_failure: Called once on a fatal error.
     """
 
     def __init__(
@@ -57,52 +72,69 @@ class Turns:
         options: EngineOptions,
         observer: Observer,
         feed: LeadershipFeed,
-        failed: Callable[[FatalError], None],
+        on_failure: Callable[[FatalError], None],
     ) -> None:
-        self.core = core
+        self._core = core
         self._storage = storage
         self._transport = transport
         self._options = options
         self._observer = observer
-        self._failed = failed
-        self.failure: FatalError | None = None
+        self._feed = feed
+        self._on_failure = on_failure
+        self._failure: FatalError | None = None
         self.running = False
         #: Set during shutdown, when no further proposals are appended.
-        self.stopping = False
+        self._stopping = False
         self.membership = core.membership
-        self.standing = Standing(feed, core.term)
-        self.inbox = Inbox(options)
-        self.book = ProposalBook()
-        self.barriers = ReadBarriers()
-        self.applier = Applier(state_machine, self.book, index=snapshot.index, term=snapshot.term)
-        self.writing = LogWriting(core, storage, disk, self, state_machine.restore, synced_index=core.last_index)
-        self.snapshotter = Snapshotter(
+        self._roles = RoleTracker(feed, core.term)
+        self._inbox = Inbox(options)
+        self._proposals = ProposalTracker()
+        self._barriers = ReadBarriers()
+        self._applier = Applier(state_machine, self._proposals, index=snapshot.index, term=snapshot.term)
+        self._writer = LogWriter(core, storage, disk, self, state_machine.restore, synced_index=core.last_index)
+        self._snapshotter = Snapshotter(
             storage, disk, state_machine, options=options, observer=observer, last_index=snapshot.index
         )
-        self.incoming = IncomingSnapshots(storage.snapshots)
+        self._incoming = IncomingSnapshots(storage.snapshots)
         self._batch_ends: deque[int] = deque()
-        self._turn_scheduled = False
+        self._scheduled = False
         self._ticks_due = 0
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._watchdog = LoopWatchdog(options)
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
-    def begin(self) -> None:
-        """Take turns from now on."""
+    async def start(self) -> None:
+        """Starts the loop and waits until the committed entries are applied. A sole voter also elects itself.
+
+        Raises:
+            FatalError: The loop failed while catching up.
+        """
         self.running = True
-        self.take_membership()
-        self._arm("tick", self._options.tick_s, self._tick)
-        self.wake()
+        self._update_membership()
+        self._set_timer("tick", self._options.tick_s, self._tick)
+        self._wake()
+        while self._applier.index < self._core.commit_index and self._failure is None:  # noqa: ASYNC110
+            await asyncio.sleep(0)  # let the scheduled iterations run
+        if [voter.raft_id for voter in self.membership.voters] == [self._core.raft_id]:
+            self._core.campaign()
+            self._wake()
+            async for change in self._feed.watch():
+                if change.is_leader:
+                    break
+        else:
+            self._roles.announce_start()
+        if self._failure is not None:
+            raise self._failure
 
     async def finish(self, error: EngineStopped) -> None:
         """Completes pending writes and fails the remaining requests."""
-        self.stopping = True
-        if self.failure is None:
-            await self.writing.wait_idle()
-            self._turn_now()
+        self._stopping = True
+        if self._failure is None:
+            await self._writer.wait_idle()
+            self._run_once()
         self.running = False
-        self.book.drop_in_flight("the engine was stopped before it was committed")
+        self._proposals.drop_in_flight("the engine was stopped before it was committed")
         self._refuse_all(error)
 
     def halt(self) -> None:
@@ -113,80 +145,195 @@ class Turns:
 
     async def close(self) -> None:
         """Waits for a snapshot in progress and releases anyone blocked on the inbox."""
-        await self.snapshotter.close()
-        await self.incoming.close()
-        self.inbox.close()
+        await self._snapshotter.close()
+        await self._incoming.close()
+        self._inbox.close()
+
+    async def flush(self) -> None:
+        """Writes the deferred hard state. Must be called before the storage is closed."""
+        await self._writer.flush()
+
+    def mark_stopped(self) -> None:
+        """Publishes that this member has stopped."""
+        self._roles.end(Role.STOPPED)
 
     def fail(self, error: FatalError) -> None:
         """Stops the loop permanently and fails all pending requests."""
-        if self.failure is not None:
+        if self._failure is not None:
             return
-        self.failure = error
+        self._failure = error
         self.running = False
-        self.writing.stop()
-        self.book.drop_in_flight(str(error))
+        self._writer.stop()
+        self._proposals.drop_in_flight(str(error))
         self._refuse_all(EngineStopped(f"it failed ({error})"))
-        self._failed(error)
+        self._on_failure(error)
+        self._roles.end(Role.FAILED)
 
     def _refuse_all(self, error: EngineStopped) -> None:
-        self.book.refuse_waiting(error)
-        self.barriers.stop(error)
+        self._proposals.refuse_waiting(error)
+        self._barriers.stop(error)
+
+    # ---- requests ---------------------------------------------------------------------------------
+
+    def propose(self, data: bytes, timeout_s: float) -> Proposal:
+        """Queues a command. Raises `ProposalTooLarge` or `ProposalQueueFull` if it exceeds a limit."""
+        if len(data) > self._options.max_proposal_bytes:
+            raise ProposalTooLarge(len(data), self._options.max_proposal_bytes)
+        if len(self._proposals.waiting) >= self._options.max_waiting_proposals:
+            raise ProposalQueueFull(len(self._proposals.waiting))
+        proposal = Proposal(data, asyncio.get_running_loop().create_future(), timeout_s)
+        self._proposals.add(proposal)
+        self._schedule_expiry(timeout_s)
+        self._wake()
+        return proposal
+
+    def propose_membership(self, change: MembershipChange, timeout_s: float) -> Proposal | Refused:
+        """Appends a membership change to the log, or returns why it was refused."""
+        proposed = self._core.propose_membership(change)
+        if isinstance(proposed, Refused):
+            return proposed
+        proposal = Proposal(b"", asyncio.get_running_loop().create_future(), timeout_s)
+        self._proposals.put_in_flight(proposal, proposed.first_index, proposed.term)
+        self._schedule_expiry(timeout_s)
+        self._wake()
+        return proposal
+
+    def request_read(self) -> asyncio.Future[int]:
+        """Returns a future that resolves to the applied index once a local read is linearizable."""
+        reader: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._barriers.add(reader)
+        self._wake()
+        return reader
+
+    def transfer(self, raft_id: int) -> Refused | None:
+        """Starts a leadership transfer, or returns why it was refused."""
+        if (refused := self._core.transfer(raft_id)) is None:
+            self._wake()
+        return refused
+
+    async def retire_keys_after(self, index: int) -> None:
+        """Waits until a snapshot covers `index` and the old data keys are dropped, or the loop is closed."""
+        self._snapshotter.retire_keys_after(index)
+        self._wake()
+        await self._snapshotter.wait_keys_retired()
+
+    # ---- transport events -------------------------------------------------------------------------
+
+    def deliver(self, messages: Sequence[Message]) -> None:
+        """Queues incoming messages for the next iteration."""
+        self._inbox.put(messages)
+        self._wake()
+
+    async def wait_for_room(self) -> None:
+        """Waits until the inbox can take more messages."""
+        await self._inbox.wait_for_room()
+
+    async def stage_snapshot(self, message: Message, chunks: AsyncIterator[bytes]) -> None:
+        """Stages a snapshot from the leader on disk, or raises `SnapshotRefused`."""
+        await self._incoming.receive(message, chunks)
+
+    def report_unreachable(self, raft_id: int) -> None:
+        """Reports that messages to a member were dropped."""
+        self._core.report_unreachable(raft_id)
+        self._wake()
+
+    def report_snapshot(self, raft_id: int, *, ok: bool) -> None:
+        """Reports whether a snapshot was delivered."""
+        self._core.report_snapshot(raft_id, ok=ok)
+        self._wake()
+
+    # ---- status -----------------------------------------------------------------------------------
+
+    @property
+    def is_ready_leader(self) -> bool:
+        """Whether this member is the leader and has applied all entries from earlier terms."""
+        return self._roles.is_leader
+
+    @property
+    def leader_id(self) -> int | None:
+        """The ID of the current leader, or None if unknown."""
+        return self._roles.leader_id or None
+
+    def status(self) -> EngineStatus:
+        """Returns the current status."""
+        core, roles = self._core, self._roles
+        peers = core.peers() if roles.role is Role.LEADER else ()
+        return EngineStatus(
+            member_id=core.raft_id,
+            role=roles.role,
+            term=roles.term,
+            leader_id=roles.leader_id or None,
+            commit_index=core.commit_index,
+            applied_index=self._applier.index,
+            last_index=core.last_index,
+            last_snapshot_index=self._snapshotter.last_index,
+            waiting_proposals=len(self._proposals),
+            members=self.membership.members,
+            peers=tuple(
+                PeerProgress(
+                    peer.raft_id, peer.match, peer.state.value, peer.reachable, core.is_caught_up(peer.raft_id)
+                )
+                for peer in peers
+            ),
+            removed_ids=self.membership.removed_ids,
+            failure=str(self._failure or ""),
+        )
 
     # ---- iterations ------------------------------------------------------------------------------
 
-    def wake(self) -> None:
+    def _wake(self) -> None:
         """Schedules an iteration."""
-        if not self._turn_scheduled and self.running:
-            self._turn_scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn)
+        if not self._scheduled and self.running:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._run_scheduled)
 
-    def _turn(self) -> None:
-        self._turn_scheduled = False
-        if self.running and self.failure is None:
-            self._turn_now()
+    def _run_scheduled(self) -> None:
+        self._scheduled = False
+        if self.running and self._failure is None:
+            self._run_once()
 
-    def _turn_now(self) -> None:
+    def _run_once(self) -> None:
         try:
-            self._work()
+            self._iterate()
         except FatalError as error:
             self.fail(error)
         except Exception as error:
             _log.exception("raft.internal_error", error)
-            self.fail(EngineDefect(error))
+            self.fail(InternalEngineError(error))
 
-    def _work(self) -> None:
-        core = self.core
+    def _iterate(self) -> None:
+        core = self._core
         self._step_inbox(core)
         while self._ticks_due:
             self._ticks_due -= 1
             core.tick()
-        if self.book.waiting and not self.stopping:
+        if self._proposals.waiting and not self._stopping:
             self._propose_waiting(core)
-        self.barriers.ask(core)
+        self._barriers.send_requests(core)
         while core.has_ready():
-            self._handle(core.ready())
-        self.writing.write_next()
+            self._process_ready(core.ready())
+        self._writer.write_next()
         self._apply_some(core)
         while core.has_ready():
-            self._handle(core.ready())
-        self.writing.write_next()
-        self._follow_standing(core)
+            self._process_ready(core.ready())
+        self._writer.write_next()
+        self._update_role(core)
         if core.commit_unannounced and "commit" not in self._timers:
-            self._arm("commit", self._options.commit_notice_ms / 1000, self._announce_commit)
-        if self.applier.has_work or (self.book.waiting and self._may_propose_more(core)):
-            self.wake()
-        if not self.stopping:
-            self._consider_snapshot(core)
+            self._set_timer("commit", self._options.commit_notice_ms / 1000, self._announce_commit)
+        if self._applier.has_work or (self._proposals.waiting and self._may_propose_more(core)):
+            self._wake()
+        if not self._stopping:
+            self._maybe_snapshot(core)
 
     def _step_inbox(self, core: RaftNode) -> None:
-        messages = self.inbox.take()
+        messages = self._inbox.take()
         for message in messages:
             core.step(message)
         if any(message.kind is MessageKind.SNAPSHOT for message in messages):
             ready = core.ready()
-            self._handle(ready)
+            self._process_ready(ready)
             if ready.snapshot is None:
-                self.incoming.discard()
+                self._incoming.discard()
 
     def _may_propose_more(self, core: RaftNode) -> bool:
         ends = self._batch_ends
@@ -195,35 +342,35 @@ class Turns:
         return len(ends) < self._options.max_uncommitted_batches
 
     def _propose_waiting(self, core: RaftNode) -> None:
-        while self.book.waiting and self._may_propose_more(core):
-            batch = self.book.take_batch(self._options.max_batch_entries, self._options.max_batch_bytes)
+        while self._proposals.waiting and self._may_propose_more(core):
+            batch = self._proposals.take_batch(self._options.max_batch_entries, self._options.max_batch_bytes)
             if not batch:
                 return
             proposed = core.propose([proposal.data for proposal in batch])
             if isinstance(proposed, Refused):
                 # They stay queued until there is room, leadership is lost or they time out.
-                self.book.put_back(batch)
+                self._proposals.put_back(batch)
                 return
-            self.book.written(batch, proposed.first_index, proposed.term)
+            self._proposals.written(batch, proposed.first_index, proposed.term)
             self._batch_ends.append(proposed.last_index)
 
-    def _handle(self, ready: Ready) -> None:
+    def _process_ready(self, ready: Ready) -> None:
         """Processes a Ready in the order that `RaftNode` requires."""
         if ready.messages:
             self.send(ready.messages)
-        self.applier.add(ready.committed)
+        self._applier.add(ready.committed)
         for read in ready.reads:
-            self.barriers.confirm(read)
+            self._barriers.confirm(read)
         if ready.removed:
-            raise Removed(self.core.raft_id)
-        self.writing.add(ready)
+            raise Removed(self._core.raft_id)
+        self._writer.add(ready)
 
     # ---- log writer events -----------------------------------------------------------------------
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member had the leader role after the last iteration."""
-        return self.standing.role is Role.LEADER
+        return self._roles.role is Role.LEADER
 
     def send(self, messages: Sequence[Message]) -> None:
         """Passes messages to the transport."""
@@ -242,92 +389,92 @@ class Turns:
 
     def installing(self) -> None:
         """Drops the unapplied entries, which the received snapshot supersedes."""
-        self.applier.drop_waiting()
+        self._applier.drop_waiting()
 
     def install(self, meta: SnapshotMeta, install: SnapshotInstaller | None) -> None:
         """Loads a received snapshot into the state machine."""
         started_s = time.monotonic()
         if install is not None:
             install()
-        self.applier.restored(meta)
-        self.snapshotter.installed(meta)
-        self.incoming.settled()
+        self._applier.restored(meta)
+        self._snapshotter.installed(meta)
+        self._incoming.installed()
         self._observer.snapshot_installed(time.monotonic() - started_s)
         _log.info("raft.snapshot_installed", index=meta.index, term=meta.term)
 
     def installed(self) -> None:
         """Adopts the membership of the received snapshot."""
-        self.take_membership()
+        self._update_membership()
 
     def durable(self) -> None:
         """Runs an iteration after a write has become durable."""
         if self.running:
             # Run immediately, because callers are waiting for the entries that this commits.
-            self._turn_now()
+            self._run_once()
 
     # ---- state changes ---------------------------------------------------------------------------
 
-    def take_membership(self) -> None:
+    def _update_membership(self) -> None:
         """Passes the core's current membership to the transport."""
-        self.membership = self.core.membership
+        self.membership = self._core.membership
         if self._transport is not None:
             self._transport.set_members({member.raft_id: member for member in self.membership.members})
 
     def best_successor(self) -> int:
         """Returns the most up-to-date reachable voter, or this member if there is none."""
         voters = {voter.raft_id for voter in self.membership.voters}
-        able = [peer for peer in self.core.peers() if peer.reachable and peer.raft_id in voters]
-        return max(able, key=lambda peer: peer.match).raft_id if able else self.core.raft_id
+        candidates = [peer for peer in self._core.peers() if peer.reachable and peer.raft_id in voters]
+        return max(candidates, key=lambda peer: peer.match).raft_id if candidates else self._core.raft_id
 
     def _apply_some(self, core: RaftNode) -> None:
-        if self.applier.apply_some():
-            core.applied(self.applier.index)
+        if self._applier.apply_some():
+            core.applied(self._applier.index)
             if core.membership is not self.membership:
-                self.take_membership()
-        self.barriers.applied(self.applier.index)
+                self._update_membership()
+        self._barriers.applied(self._applier.index)
 
-    def _follow_standing(self, core: RaftNode) -> None:
+    def _update_role(self, core: RaftNode) -> None:
         """Handles a role change and publishes the current leadership."""
-        standing, before = self.standing, self.standing.role
-        if standing.take(core):
-            if standing.role is Role.LEADER:
+        roles, before = self._roles, self._roles.role
+        if roles.update(core):
+            if roles.role is Role.LEADER:
                 self._batch_ends.clear()
             elif before is Role.LEADER:
-                self.book.drop_in_flight("this manager lost leadership before the write was committed")
-                self.book.refuse_waiting(NotLeader(standing.leader_id or None, core.raft_id))
-            if standing.role is Role.PRE_CANDIDATE and before is Role.FOLLOWER:
-                self._observer.election_begun()
-        standing.announce(self.applier.index)
+                self._proposals.drop_in_flight("this manager lost leadership before the write was committed")
+                self._proposals.refuse_waiting(NotLeader(roles.leader_id or None, core.raft_id))
+            if roles.role is Role.PRE_CANDIDATE and before is Role.FOLLOWER:
+                self._observer.election_started()
+        roles.announce(self._applier.index)
 
-    def _consider_snapshot(self, core: RaftNode) -> None:
-        applier = self.applier
-        if applier.index <= self.writing.synced_index and self.snapshotter.is_due(
+    def _maybe_snapshot(self, core: RaftNode) -> None:
+        applier = self._applier
+        if applier.index <= self._writer.synced_index and self._snapshotter.is_due(
             applier.index, applier.bytes_since_snapshot
         ):
             applier.bytes_since_snapshot = 0
             meta = SnapshotMeta(applier.index, applier.term, core.membership)
-            self.snapshotter.take(meta, self._snapshot_taken, self.fail)
+            self._snapshotter.take(meta, self._snapshot_taken, self.fail)
 
     def _snapshot_taken(self, meta: SnapshotMeta, first_kept_index: int) -> None:
-        self.core.snapshot_taken(meta)
-        self.core.compacted(first_kept_index)
-        self.wake()
+        self._core.snapshot_taken(meta)
+        self._core.compacted(first_kept_index)
+        self._wake()
 
     def _announce_commit(self) -> None:
         self._timers.pop("commit", None)
         if self.running:
-            self.core.announce_commit()
-            self.wake()
+            self._core.announce_commit()
+            self._wake()
 
     # ---- time ------------------------------------------------------------------------------------
 
-    def _arm(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
+    def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
         self._timers[name] = asyncio.get_running_loop().call_later(delay_s, callback)
 
     def _tick(self) -> None:
         if not self.running:
             return
-        self._arm("tick", self._options.tick_s, self._tick)
+        self._set_timer("tick", self._options.tick_s, self._tick)
         now_s = time.monotonic()
         stalled_s = self._watchdog.tick(now_s)
         if stalled_s:
@@ -335,13 +482,13 @@ class Turns:
             _log.warning("raft.event_loop_stalled", seconds=f"{stalled_s:.2f}")
         # Do not make up for missed ticks, or a local stall would make healthy peers look unreachable.
         self._ticks_due = 1
-        self.book.expire(now_s)
-        if self._watchdog.should_hand_over(now_s) and self.standing.is_leader:
+        self._proposals.expire(now_s)
+        if self._watchdog.should_hand_over(now_s) and self._roles.is_leader:
             _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
-            self.core.transfer(self.best_successor())
-        self.wake()
+            self._core.transfer(self.best_successor())
+        self._wake()
 
-    def expect_expiry(self, timeout_s: float) -> None:
+    def _schedule_expiry(self, timeout_s: float) -> None:
         """Schedules an extra expiry check for a timeout shorter than one tick."""
         if timeout_s < self._options.tick_s:
-            asyncio.get_running_loop().call_later(timeout_s + 0.001, lambda: self.book.expire(time.monotonic()))
+            asyncio.get_running_loop().call_later(timeout_s + 0.001, lambda: self._proposals.expire(time.monotonic()))

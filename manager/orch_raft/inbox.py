@@ -29,12 +29,12 @@ class Inbox:
 
     def take(self) -> list[Message]:
         """Removes and returns all messages in arrival order."""
-        taken = list(self._messages)
-        if taken:
+        messages = list(self._messages)
+        if messages:
             self._messages.clear()
             self._data_bytes = 0
             self._room.set()
-        return taken
+        return messages
 
     async def wait_for_room(self) -> None:
         """Waits until the inbox is within its limits or closed."""

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 #: A job this short blocks the event loop no longer than dispatching it to the thread would.
-_QUICK_S = 0.001
+_FAST_JOB_S = 0.001
 #: Consecutive fast jobs required before one may run inline. Limits how often a slow sync blocks the loop.
-_TRUSTED_AFTER_JOBS = 32
+_INLINE_AFTER_JOBS = 32
 #: Called on the event loop with a job's result or error.
 Done = Callable[[Any, BaseException | None], None]
 
@@ -29,7 +29,7 @@ class LogWorker:
         #: Submitted jobs that have not been reported yet. Only accessed on the event loop.
         self._pending = 0
         #: Number of consecutive fast jobs.
-        self._quick_jobs = 0
+        self._fast_jobs = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -42,7 +42,7 @@ class LogWorker:
             brief: Whether the job is a small write that may run inline while the disk is fast. Two thread switches can
                 cost as much as the sync.
         """
-        if brief and not self._pending and self._quick_jobs >= _TRUSTED_AFTER_JOBS:
+        if brief and not self._pending and self._fast_jobs >= _INLINE_AFTER_JOBS:
             result, error = self._timed(job)
             self._loop.call_soon(done, result, error)
             return
@@ -81,11 +81,11 @@ class LogWorker:
 
     def _timed(self, job: Callable[[], Any]) -> tuple[Any, BaseException | None]:
         """Runs a job and records whether it was fast."""
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
             return job(), None
         except BaseException as error:  # the waiting caller must see every failure
             return None, error
         finally:
-            took_s = time.perf_counter() - began_s
-            self._quick_jobs = self._quick_jobs + 1 if took_s < _QUICK_S else 0
+            duration_s = time.perf_counter() - started_s
+            self._fast_jobs = self._fast_jobs + 1 if duration_s < _FAST_JOB_S else 0

@@ -19,47 +19,47 @@ class Membership:
         """Returns the member with this ID, if any."""
         return next((member for member in self.members if member.raft_id == raft_id), None)
 
-    def refusal(self, change: MembershipChange) -> str | None:
+    def refusal_reason(self, change: MembershipChange) -> str | None:
         """Returns why a change is invalid, or None if it is valid."""
-        present = self.find(change.member.raft_id)
+        existing = self.find(change.member.raft_id)
         if change.action is MembershipAction.ADD_LEARNER:
-            return self._addition_refusal(change.member.raft_id, present)
-        if present is None:
+            return self._addition_refusal_reason(change.member.raft_id, existing)
+        if existing is None:
             return "it is not a member"
-        votes = present.suffrage is Suffrage.VOTER
+        votes = existing.suffrage is Suffrage.VOTER
         if change.action is MembershipAction.PROMOTE and votes:
             return "it is already a voter"
         if change.action is MembershipAction.DEMOTE and not votes:
             return "it is not a voter"
         loses_vote = change.action in {MembershipAction.DEMOTE, MembershipAction.REMOVE}
-        return "it is the only voter" if loses_vote and self.voters == (present,) else None
+        return "it is the only voter" if loses_vote and self.voters == (existing,) else None
 
-    def _addition_refusal(self, raft_id: int, present: Member | None) -> str | None:
+    def _addition_refusal_reason(self, raft_id: int, existing: Member | None) -> str | None:
         if raft_id in self.removed_ids:
             return "its ID was removed and cannot be reused"
         if raft_id <= 0:
             return "its ID is not positive"
-        return "it is already a member" if present else None
+        return "it is already a member" if existing else None
 
     def after(self, change: MembershipChange) -> "Membership":
         """Returns the membership after a change.
 
         An invalid change is ignored, because raising an error would stop every member that applies the entry.
         """
-        if self.refusal(change) is not None:
+        if self.refusal_reason(change) is not None:
             return self
         raft_id = change.member.raft_id
         others = tuple(member for member in self.members if member.raft_id != raft_id)
-        present = self.find(raft_id)
-        if present is None:
+        existing = self.find(raft_id)
+        if existing is None:
             return replace(self, members=(*others, replace(change.member, suffrage=Suffrage.LEARNER)))
         match change.action:
             case MembershipAction.PROMOTE:
-                changed = replace(present, suffrage=Suffrage.VOTER)
+                changed = replace(existing, suffrage=Suffrage.VOTER)
             case MembershipAction.DEMOTE:
-                changed = replace(present, suffrage=Suffrage.LEARNER)
+                changed = replace(existing, suffrage=Suffrage.LEARNER)
             case MembershipAction.UPDATE_ADDRESS:
-                changed = replace(present, address=change.member.address)
+                changed = replace(existing, address=change.member.address)
             case _:
                 return Membership(others, self.removed_ids | {raft_id})
         return replace(self, members=(*others, changed))

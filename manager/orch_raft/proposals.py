@@ -29,7 +29,7 @@ class Proposal:
             self.outcome.set_exception(error)
 
 
-class ProposalBook:
+class ProposalTracker:
     """The proposals waiting to be appended, and those in flight in index order."""
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class ProposalBook:
         self._in_flight.append(proposal)
         self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
-    def settle(self, entry: Entry, result: object) -> Proposal | None:
+    def resolve(self, entry: Entry, result: object) -> Proposal | None:
         """Resolves and returns the local proposal, if any, that matches an applied entry's index and term."""
         in_flight = self._in_flight
         if not in_flight or in_flight[0].index > entry.index:
@@ -88,7 +88,7 @@ class ProposalBook:
                 proposal.outcome.set_result(Applied(entry.index, entry.term, result))
             return proposal
         proposal.fail(ProposalOutcomeUnknown("it was replaced by another leader's entry"))
-        return self.settle(entry, result)
+        return self.resolve(entry, result)
 
     def expire(self, now_s: float) -> None:
         """Fails the proposals whose deadline has passed."""
@@ -103,10 +103,10 @@ class ProposalBook:
             else:
                 self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
-    def drop_in_flight(self, why: str) -> None:
+    def drop_in_flight(self, reason: str) -> None:
         """Fails all in-flight proposals with `ProposalOutcomeUnknown`."""
         while self._in_flight:
-            self._in_flight.popleft().fail(ProposalOutcomeUnknown(why))
+            self._in_flight.popleft().fail(ProposalOutcomeUnknown(reason))
 
     def refuse_waiting(self, error: ProposalError) -> None:
         """Fails all proposals that have not been appended yet."""

@@ -23,12 +23,16 @@ TERMS_AHEAD = 1 << 20
 
 
 def force_new_cluster(
-    folder: Path, *, files: Files | None = None, unlock_key: bytes | None = None, options: EngineOptions | None = None
+    directory: Path,
+    *,
+    files: Files | None = None,
+    unlock_key: bytes | None = None,
+    options: EngineOptions | None = None,
 ) -> tuple[Member, ...]:
     """Makes the owner of a state directory the only member of its cluster. Idempotent.
 
     Args:
-        folder: The state directory of a stopped member.
+        directory: The state directory of a stopped member.
         files: The file system. Defaults to the real one.
         unlock_key: Unseals the data keys.
         options: Provides the segment size.
@@ -42,15 +46,15 @@ def force_new_cluster(
         DurabilityLost: A disk operation failed.
     """
     storage, recovered = open_storage(
-        folder, files=files, options=options or EngineOptions(), observer=Observer(), unlock_key=unlock_key
+        directory, files=files, options=options or EngineOptions(), observer=Observer(), unlock_key=unlock_key
     )
     try:
         own_id = storage.member.raft_id
-        membership = _membership_at_the_end(recovered)
+        membership = _latest_membership(recovered)
         own = membership.find(own_id)
         if own is None:
             raise MembershipError(
-                f"cannot recover from member {own_id:x}: it is not a member of the cluster in {folder}; "
+                f"cannot recover from member {own_id:x}: it is not a member of the cluster in {directory}; "
                 "recover another manager, or restore a backup"
             )
         others = tuple(member for member in membership.members if member.raft_id != own_id)
@@ -58,7 +62,7 @@ def force_new_cluster(
         if own.suffrage is Suffrage.LEARNER:
             changes.insert(0, MembershipChange(MembershipAction.PROMOTE, own))
         if changes:
-            entries, hard_state = _ending(recovered, own_id, changes)
+            entries, hard_state = _recovery_records(recovered, own_id, changes)
             storage.log.append(entries, hard_state)
             _log.warning("raft.new_cluster_forced", member=f"{own_id:x}", removed=len(others), term=hard_state.term)
         return others
@@ -66,7 +70,7 @@ def force_new_cluster(
         storage.close()
 
 
-def _membership_at_the_end(recovered: RecoveredState) -> Membership:
+def _latest_membership(recovered: RecoveredState) -> Membership:
     membership = recovered.snapshot.membership
     for entry in recovered.log.entries:
         if entry.kind is EntryKind.MEMBERSHIP and entry.index > recovered.snapshot.index:
@@ -74,7 +78,9 @@ def _membership_at_the_end(recovered: RecoveredState) -> Membership:
     return membership
 
 
-def _ending(recovered: RecoveredState, own_id: int, changes: list[MembershipChange]) -> tuple[list[Entry], HardState]:
+def _recovery_records(
+    recovered: RecoveredState, own_id: int, changes: list[MembershipChange]
+) -> tuple[list[Entry], HardState]:
     last = recovered.log.entries[-1] if recovered.log.entries else None
     last_index = max(recovered.snapshot.index, last.index if last else 0)
     term = TERMS_AHEAD + max(recovered.log.hard_state.term, recovered.snapshot.term, last.term if last else 0)

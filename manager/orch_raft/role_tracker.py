@@ -1,15 +1,53 @@
 """Tracks this member's role and publishes leadership changes."""
 
+import asyncio
+from collections.abc import AsyncIterator
+
 from orch_model.support import logs
-from orch_raft.core.messages import NOBODY
+from orch_raft.core.messages import NO_MEMBER
 from orch_raft.core.node import RaftNode
 from orch_raft.engine import LeadershipChange, Role
-from orch_raft.leadership import LeadershipFeed
 
 _log = logs.get("raft")
 
 
-class Standing:
+class LeadershipFeed:
+    """Broadcasts the latest leadership change to any number of watchers, without per-watcher state."""
+
+    def __init__(self) -> None:
+        self._latest: LeadershipChange | None = None
+        self._closed = False
+        self._changed = asyncio.Event()
+
+    def publish(self, change: LeadershipChange) -> None:
+        """Publishes a change to all watchers."""
+        self._latest = change
+        self._wake()
+
+    def close(self) -> None:
+        """Ends every watch after it has seen the latest change."""
+        self._closed = True
+        self._wake()
+
+    async def watch(self) -> AsyncIterator[LeadershipChange]:
+        """Yields the latest change and then each new one. A slow watcher skips to the latest."""
+        seen: LeadershipChange | None = None
+        while True:
+            changed = self._changed
+            if self._latest is not None and self._latest is not seen:
+                seen = self._latest
+                yield seen
+            elif self._closed:
+                return
+            else:
+                await changed.wait()
+
+    def _wake(self) -> None:
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+
+class RoleTracker:
     """The role, term and leader as of the last loop iteration.
 
     Args:
@@ -20,27 +58,27 @@ class Standing:
         self._feed = feed
         self.role = Role.FOLLOWER
         self.term = term
-        self.leader_id = NOBODY
+        self.leader_id = NO_MEMBER
         self._announced = LeadershipChange(0, is_leader=False, leader_id=None)
         #: The last index at the time of the election. Leadership is announced once it is applied.
-        self._leads_from_index = 0
+        self._election_index = 0
 
     @property
     def is_leader(self) -> bool:
         """Whether this member is the leader and has applied all entries from earlier terms."""
         return self._announced.is_leader
 
-    def take(self, core: RaftNode) -> bool:
+    def update(self, core: RaftNode) -> bool:
         """Copies the core's state and returns whether the role or the term changed."""
         changed = core.role is not self.role or core.term != self.term
         if changed and core.role is Role.LEADER:
-            self._leads_from_index = core.last_index
+            self._election_index = core.last_index
         self.role, self.term, self.leader_id = core.role, core.term, core.leader_id
         return changed
 
     def announce(self, applied_index: int) -> None:
         """Publishes the leadership if it has changed."""
-        is_leader = self.role is Role.LEADER and applied_index >= self._leads_from_index
+        is_leader = self.role is Role.LEADER and applied_index >= self._election_index
         change = LeadershipChange(self.term, is_leader=is_leader, leader_id=self.leader_id or None)
         if change != self._announced and (self.leader_id or self._announced.leader_id):
             self._publish(change)
@@ -51,7 +89,7 @@ class Standing:
 
     def end(self, role: Role) -> None:
         """Sets the final role and closes the feed."""
-        self.role, self.leader_id = role, NOBODY
+        self.role, self.leader_id = role, NO_MEMBER
         self._publish(LeadershipChange(self.term, is_leader=False, leader_id=None))
         self._feed.close()
 

@@ -11,7 +11,7 @@ from orch_raft.core.messages import Message
 from orch_raft.engine import Observer, SnapshotWriter, StateMachine
 from orch_raft.errors import FatalError, SnapshotRefused
 from orch_raft.limits import EngineOptions
-from orch_raft.log.snapshots import SnapshotFolder, SnapshotReceiver
+from orch_raft.log.snapshots import SnapshotReceiver, SnapshotStore
 from orch_raft.log_worker import LogWorker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
@@ -58,19 +58,22 @@ class Snapshotter:
         return since >= self._options.snapshot_every_entries or bytes_since >= self._options.snapshot_every_bytes
 
     def take(
-        self, meta: SnapshotMeta, taken: Callable[[SnapshotMeta, int], None], failed: Callable[[FatalError], None]
+        self,
+        meta: SnapshotMeta,
+        on_saved: Callable[[SnapshotMeta, int], None],
+        on_failure: Callable[[FatalError], None],
     ) -> None:
         """Starts a snapshot in the background.
 
         Args:
             meta: Describes the current state of the state machine.
-            taken: Called with the first retained log index once the snapshot is durable.
-            failed: Called if log compaction fails.
+            on_saved: Called with the first retained log index once the snapshot is durable.
+            on_failure: Called if log compaction fails.
         """
         self.last_index = meta.index
         write_state = self._state_machine.snapshot()
         self._task = asyncio.get_running_loop().create_task(
-            self._save(meta, write_state, taken, failed), name="raft-snapshot"
+            self._save(meta, write_state, on_saved, on_failure), name="raft-snapshot"
         )
 
     def installed(self, meta: SnapshotMeta) -> None:
@@ -98,8 +101,8 @@ class Snapshotter:
         self,
         meta: SnapshotMeta,
         write_state: SnapshotWriter,
-        taken: Callable[[SnapshotMeta, int], None],
-        failed: Callable[[FatalError], None],
+        on_saved: Callable[[SnapshotMeta, int], None],
+        on_failure: Callable[[FatalError], None],
     ) -> None:
         """Saves a snapshot and compacts the log.
 
@@ -125,56 +128,56 @@ class Snapshotter:
                 self._retire_after = None
                 self._keys_retired.set()
         except FatalError as error:
-            failed(error)
+            on_failure(error)
             return
-        taken(meta, through_index + 1)
+        on_saved(meta, through_index + 1)
 
 
 class IncomingSnapshots:
     """Stages snapshots from the leader on disk, one at a time."""
 
-    def __init__(self, folder: SnapshotFolder) -> None:
-        self._folder = folder
+    def __init__(self, directory: SnapshotStore) -> None:
+        self._directory = directory
         self._thread = LogWorker("raft-incoming")
-        self._taken: SnapshotMeta | None = None
+        self._staged: SnapshotMeta | None = None
 
-    async def receive(self, message: Message, pieces: AsyncIterator[bytes]) -> None:
+    async def receive(self, message: Message, chunks: AsyncIterator[bytes]) -> None:
         """Stages a complete snapshot. Others are refused until it is installed or discarded.
 
         Raises:
             SnapshotRefused: Another snapshot is being received, or a disk operation failed.
         """
         meta = message.snapshot
-        if meta is None or self._taken is not None:
+        if meta is None or self._staged is not None:
             raise SnapshotRefused("another snapshot is being received")
-        self._taken = meta
+        self._staged = meta
         receiver: SnapshotReceiver | None = None
         try:
-            receiver = await self._thread.run(lambda: self._folder.receive(meta))
-            async for piece in pieces:
-                await self._thread.run(partial(receiver.write, piece))
+            receiver = await self._thread.run(lambda: self._directory.receive(meta))
+            async for chunk in chunks:
+                await self._thread.run(partial(receiver.write, chunk))
             await self._thread.run(receiver.finish)
         except BaseException as error:
-            self._taken = None
+            self._staged = None
             if receiver is not None:
                 self._thread.submit(receiver.abandon, _ignore)
             if isinstance(error, OSError):
                 raise SnapshotRefused(f"it cannot be written: {error}") from error
             raise
 
-    def settled(self) -> None:
+    def installed(self) -> None:
         """Records that the staged snapshot was installed."""
-        self._taken = None
+        self._staged = None
 
     def discard(self) -> None:
         """Removes the staged snapshot."""
-        meta, self._taken = self._taken, None
+        meta, self._staged = self._staged, None
         if meta is None:
             return
 
         def remove() -> None:
             with suppress(OSError):  # the next start removes leftovers
-                self._folder.discard_received(meta.index, meta.term)
+                self._directory.discard_received(meta.index, meta.term)
 
         self._thread.submit(remove, _ignore)
 

@@ -21,7 +21,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskState
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member, SnapshotInstaller, SnapshotWriter
-from orch_raft.storage import found_cluster
+from orch_raft.storage import bootstrap_cluster
 
 PAYLOAD_BYTES = 480
 WRITERS = (1, 16, 256)
@@ -87,7 +87,7 @@ def report(name: str, rounds: list[tuple[float, float]], bare_per_s: float) -> N
 
 async def measure_engine(folder: Path, rounds: int, bare_per_s: float) -> None:
     """Proposals to the engine."""
-    found_cluster(folder, Member(1, "bench"))
+    bootstrap_cluster(folder, Member(1, "bench"))
     engine = ReplicatedEngine(folder, NoState())
     await engine.start()
     data = os.urandom(PAYLOAD_BYTES)
@@ -111,7 +111,7 @@ def new_task(number: int) -> Task:
 
 async def measure_store(folder: Path, rounds: int, tasks: int, bare_per_s: float) -> None:
     """Status updates of tasks through the store, look-ups, and a restart."""
-    found_cluster(folder, Member(1, "bench"))
+    bootstrap_cluster(folder, Member(1, "bench"))
     store = Store(lambda machine: ReplicatedEngine(folder, machine))
     await store.start()
     started_s = time.perf_counter()

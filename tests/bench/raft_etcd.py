@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from orch_raft.engine import Member
-from orch_raft.storage import found_cluster, prepare_joiner
+from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from unit.trust.servers import TestCluster, store_with
 
 MEMBERS = (1, 2, 3)
@@ -69,7 +69,7 @@ class Orch:
         authority = TestCluster()
         for raft_id in MEMBERS:
             store_with(self._folder / f"identity-{raft_id}", authority.manager(f"node-{raft_id}"))
-        found_cluster(self._folder / "raft-1", Member(1, "node-1", f"127.0.0.1:{self._ports[1]}"))
+        bootstrap_cluster(self._folder / "raft-1", Member(1, "node-1", f"127.0.0.1:{self._ports[1]}"))
         await self.run(1)
         await self.wait("leads")
         for raft_id in MEMBERS[1:]:

@@ -73,9 +73,9 @@ class Search(Generic[S]):
 
     def __post_init__(self) -> None:
         ranked = sorted(
-            self.model.bounded(self.operations), key=lambda each: (each[1] == NEVER_NS, each[0].invoked_ns, each[1])
+            self.model.deadlines(self.operations), key=lambda each: (each[1] == NEVER_NS, each[0].invoked_ns, each[1])
         )
-        self._sorted = [one for one, _ in ranked]
+        self._sorted = [operation for operation, _ in ranked]
         self._latest_ns = [latest for _, latest in ranked]
         self._required = sum(1 for latest in self._latest_ns if latest != NEVER_NS)
         # A circular doubly linked list of the remaining required operations. The last slot is the sentinel.
@@ -86,7 +86,7 @@ class Search(Generic[S]):
         """Searches deterministically for one valid order."""
         for finding in self._search(self.model.initial() if initial is None else initial):
             return finding
-        raise AssertionError("a search ends with a finding")
+        raise AssertionError("the search produced no result")
 
     def final_states(self, initial: S | None = None) -> set[S] | None:
         """Returns all possible final states of a complete history, or None if the limit was reached."""
@@ -113,13 +113,13 @@ class Search(Generic[S]):
             if self._next[end] == end:
                 found = True
                 yield Finding(Verdict.LINEARIZABLE, self._order(frames), frame.state, len(seen))
-                done = self._go_back(frames, done)
+                done = self._backtrack(frames, done)
                 continue
             chosen = next(frame.candidates, None)
             if chosen is None:
                 if len(frames) > longest:
                     longest, best, best_state = len(frames), self._order(frames), frame.state
-                done = self._go_back(frames, done)
+                done = self._backtrack(frames, done)
                 continue
             state = self.model.step(frame.state, self._sorted[chosen])
             if state is None:
@@ -136,7 +136,7 @@ class Search(Generic[S]):
             seen.add(configuration)
             frame.chosen, done = chosen, now_done
             if chosen < end:
-                self._take_out(chosen)
+                self._unlink(chosen)
             frames.append(_Frame(state, self._candidates(done)))
         if not found:
             yield Finding(Verdict.NOT_LINEARIZABLE, best, best_state, len(seen))
@@ -146,23 +146,23 @@ class Search(Generic[S]):
 
         The result is computed eagerly because deeper frames modify the list.
         """
-        first_answer_ns = NEVER_NS
+        first_return_ns = NEVER_NS
         found = []
         number = self._next[self._required]
-        while number != self._required and self._sorted[number].invoked_ns <= first_answer_ns:
+        while number != self._required and self._sorted[number].invoked_ns <= first_return_ns:
             found.append(number)
-            first_answer_ns = min(first_answer_ns, self._latest_ns[number])
+            first_return_ns = min(first_return_ns, self._latest_ns[number])
             number = self._next[number]
-        found = [number for number in found if self._sorted[number].invoked_ns <= first_answer_ns]
+        found = [number for number in found if self._sorted[number].invoked_ns <= first_return_ns]
         # Try optional operations last, since they usually did not take effect.
         for number in range(self._required, len(self._sorted)):
-            if self._sorted[number].invoked_ns > first_answer_ns:
+            if self._sorted[number].invoked_ns > first_return_ns:
                 break
             if not done >> number & 1:
                 found.append(number)
         return iter(found)
 
-    def _go_back(self, frames: list[_Frame[S]], done: int) -> int:
+    def _backtrack(self, frames: list[_Frame[S]], done: int) -> int:
         """Pops a frame, undoes its operation and returns the updated bit set."""
         frames.pop()
         if not frames:
@@ -170,17 +170,17 @@ class Search(Generic[S]):
         chosen = frames[-1].chosen
         frames[-1].chosen = -1
         if chosen < self._required:
-            self._put_back(chosen)
+            self._relink(chosen)
         return done & ~(1 << chosen)
 
     def _order(self, frames: list[_Frame[S]]) -> list[Operation]:
         return [self._sorted[frame.chosen] for frame in frames if frame.chosen >= 0]
 
-    def _take_out(self, number: int) -> None:
+    def _unlink(self, number: int) -> None:
         before, after = self._previous[number], self._next[number]
         self._next[before], self._previous[after] = after, before
 
-    def _put_back(self, number: int) -> None:
+    def _relink(self, number: int) -> None:
         self._next[self._previous[number]] = self._previous[self._next[number]] = number
 
 

@@ -49,7 +49,7 @@ class Operation:
     #: Time of the invocation.
     invoked_ns: int
     #: Time of the response, or NEVER_NS if the outcome is unknown.
-    answered_ns: int
+    returned_ns: int
     outcome: Outcome = Outcome.DONE
     #: The value written or read, or the element added to a set.
     value: str = ""
@@ -61,10 +61,12 @@ class Operation:
     elements: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
-        if self.answered_ns < self.invoked_ns:
-            raise ValueError(f"{self.client} had an answer before it asked: {self.invoked_ns} > {self.answered_ns}")
-        if (self.outcome is Outcome.UNKNOWN) != (self.answered_ns == NEVER_NS):
-            raise ValueError(f"{self.client}: exactly an unknown outcome has no time of an answer")
+        if self.returned_ns < self.invoked_ns:
+            raise ValueError(
+                f"{self.client} has a response before its invocation: {self.invoked_ns} > {self.returned_ns}"
+            )
+        if (self.outcome is Outcome.UNKNOWN) != (self.returned_ns == NEVER_NS):
+            raise ValueError(f"{self.client}: NEVER_NS must be used if and only if there is an unknown outcome")
 
     @property
     def observes_only(self) -> bool:
@@ -72,13 +74,15 @@ class Operation:
         refused = self.outcome in {Outcome.EXISTS, Outcome.MISSING, Outcome.OUT_OF_DATE}
         return refused or self.action in {Action.READ, Action.LIST}
 
-    def told(self, start_ns: int) -> str:
+    def describe(self, start_ns: int) -> str:
         """Formats the operation as one line, with times in milliseconds since ``start_ns``."""
-        begun_ms = (self.invoked_ns - start_ns) / 1e6
-        ended = "   never" if self.answered_ns == NEVER_NS else f"{(self.answered_ns - start_ns) / 1e6:8.3f}"
-        return f"{begun_ms:8.3f} to {ended} ms  {self.client:8} {self._asked():34} -> {self._answered()}"
+        invoked_ms = (self.invoked_ns - start_ns) / 1e6
+        ended = "   never" if self.returned_ns == NEVER_NS else f"{(self.returned_ns - start_ns) / 1e6:8.3f}"
+        return (
+            f"{invoked_ms:8.3f} to {ended} ms  {self.client:8} {self._format_request():34} -> {self._format_response()}"
+        )
 
-    def _asked(self) -> str:
+    def _format_request(self) -> str:
         words = [self.action.value]
         if self.key:
             words.append(self.key)
@@ -88,7 +92,7 @@ class Operation:
             words.append(f"if version {self.base}")
         return " ".join(words)
 
-    def _answered(self) -> str:
+    def _format_response(self) -> str:
         if self.outcome is not Outcome.DONE:
             return str(self.outcome)
         version = f" at version {self.version}" if self.version else ""
@@ -133,14 +137,14 @@ class History:
     def save(self, file: Path) -> None:
         """Writes a line of JSON for each operation."""
         with file.open("w", encoding="utf-8") as out:
-            for one in self.operations:
-                out.write(json.dumps({**asdict(one), "elements": sorted(one.elements)}) + "\n")
+            for operation in self.operations:
+                out.write(json.dumps({**asdict(operation), "elements": sorted(operation.elements)}) + "\n")
 
     def summary(self) -> str:
         """Returns the number of operations per action and outcome."""
         counts: dict[str, int] = {}
-        for one in self.operations:
-            name = f"{one.action} {one.outcome}"
+        for operation in self.operations:
+            name = f"{operation.action} {operation.outcome}"
             counts[name] = counts.get(name, 0) + 1
         parts = [f"{name}: {count}" for name, count in sorted(counts.items())]
         parts += [f"not done, {reason}: {count}" for reason, count in sorted(self.refused.items())]
@@ -164,19 +168,19 @@ def load(file: Path) -> list[Operation]:
 def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     """Groups operations by key. Each key can be checked separately (Herlihy and Wing, 1990, locality)."""
     parts: dict[str, list[Operation]] = {}
-    for one in operations:
-        parts.setdefault(one.key, []).append(one)
+    for operation in operations:
+        parts.setdefault(operation.key, []).append(operation)
     return parts
 
 
 def cut(operations: Iterable[Operation], at_ns: int) -> list[Operation]:
     """Returns the history as of `at_ns`. Writes pending at that time get an unknown outcome."""
     kept = []
-    for one in operations:
-        if one.answered_ns <= at_ns:
-            kept.append(one)
-        elif one.invoked_ns <= at_ns and not one.observes_only:
-            fields = {**one.__dict__, "answered_ns": NEVER_NS, "outcome": Outcome.UNKNOWN, "version": 0}
+    for operation in operations:
+        if operation.returned_ns <= at_ns:
+            kept.append(operation)
+        elif operation.invoked_ns <= at_ns and not operation.observes_only:
+            fields = {**operation.__dict__, "returned_ns": NEVER_NS, "outcome": Outcome.UNKNOWN, "version": 0}
             kept.append(Operation(**fields))
     return kept
 

@@ -28,14 +28,14 @@ class Model(Protocol[S]):
         """
         ...
 
-    def bounded(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
+    def deadlines(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
         """Pairs each operation with the latest time at which it can have taken effect.
 
         The time is NEVER_NS for optional operations. Operations that cannot affect the result are omitted.
         """
         ...
 
-    def told(self, state: S) -> str:
+    def describe(self, state: S) -> str:
         """Formats a state for display."""
         ...
 
@@ -62,7 +62,7 @@ class Register:
         """Returns the state without an object."""
         return RegisterState()
 
-    def step(self, state: RegisterState, operation: Operation) -> RegisterState | None:  # noqa: PLR0911 - one a rule
+    def step(self, state: RegisterState, operation: Operation) -> RegisterState | None:  # noqa: PLR0911 - one return per rule
         """Returns the state after an operation, or None if its outcome is impossible."""
         if operation.outcome is Outcome.MISSING:
             return state if state.value is None else None
@@ -98,28 +98,28 @@ class Register:
             return None
         return RegisterState(operation.value, operation.version, above)
 
-    def bounded(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
+    def deadlines(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
         """Returns the deadlines. A write must take effect before any read of its value returns."""
         seen: dict[str, int] = {}
-        for one in operations:
-            if one.action is Action.READ and one.outcome is Outcome.DONE:
-                seen[one.value] = min(seen.get(one.value, NEVER_NS), one.answered_ns)
+        for operation in operations:
+            if operation.action is Action.READ and operation.outcome is Outcome.DONE:
+                seen[operation.value] = min(seen.get(operation.value, NEVER_NS), operation.returned_ns)
         return [
             (
-                one,
-                seen.get(one.value, NEVER_NS)
-                if one.action in _WRITES and one.outcome is Outcome.UNKNOWN
-                else one.answered_ns,
+                operation,
+                seen.get(operation.value, NEVER_NS)
+                if operation.action in _WRITES and operation.outcome is Outcome.UNKNOWN
+                else operation.returned_ns,
             )
-            for one in operations
+            for operation in operations
         ]
 
-    def told(self, state: RegisterState) -> str:
+    def describe(self, state: RegisterState) -> str:
         """Formats the value and its version."""
         if state.value is None:
             return "no object"
         return f"{state.value} at " + (
-            f"version {state.version}" if state.version else f"a version above {state.above} that nobody was told"
+            f"version {state.version}" if state.version else f"an unknown version above {state.above}"
         )
 
 
@@ -140,19 +140,30 @@ class GrowingSet:
             return state if operation.value in state else None
         return None if operation.value in state else state | {operation.value}
 
-    def bounded(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
+    def deadlines(self, operations: Sequence[Operation]) -> list[tuple[Operation, int]]:
         """Returns the deadlines. An addition precedes its first observation; unknown, unseen ones are omitted."""
         seen: dict[str, int] = {}
-        for one in operations:
-            met = one.elements if one.action is Action.LIST else {one.value} if one.outcome is Outcome.EXISTS else ()
-            for element in met:
-                seen[element] = min(seen.get(element, NEVER_NS), one.answered_ns)
+        for operation in operations:
+            observed = (
+                operation.elements
+                if operation.action is Action.LIST
+                else {operation.value}
+                if operation.outcome is Outcome.EXISTS
+                else ()
+            )
+            for element in observed:
+                seen[element] = min(seen.get(element, NEVER_NS), operation.returned_ns)
         return [
-            (one, one.answered_ns if one.observes_only else min(one.answered_ns, seen.get(one.value, NEVER_NS)))
-            for one in operations
-            if one.outcome is not Outcome.UNKNOWN or one.value in seen
+            (
+                operation,
+                operation.returned_ns
+                if operation.observes_only
+                else min(operation.returned_ns, seen.get(operation.value, NEVER_NS)),
+            )
+            for operation in operations
+            if operation.outcome is not Outcome.UNKNOWN or operation.value in seen
         ]
 
-    def told(self, state: frozenset[str]) -> str:
+    def describe(self, state: frozenset[str]) -> str:
         """Formats the elements."""
         return f"{len(state)} elements: {', '.join(sorted(state))}"

@@ -35,13 +35,13 @@ def patched_source(variant: Variant) -> dict[str, str]:
     return files
 
 
-def first_failure(variant: Variant, folder: Path, tests: list[str], *, timeout_s: float) -> str | None:
+def first_failure(variant: Variant, directory: Path, tests: list[str], *, timeout_s: float) -> str | None:
     """Runs tests against a variant and returns the first failing test, or None if all pass.
 
     Raises:
         PatchError: The variant does not apply, or the tests could not be run.
     """
-    copy = folder / "orch_raft"
+    copy = directory / "orch_raft"
     shutil.copytree(_PACKAGE, copy, ignore=shutil.ignore_patterns("__pycache__"))
     for name, text in patched_source(variant).items():
         (copy / name).write_text(text)
@@ -52,14 +52,14 @@ def first_failure(variant: Variant, folder: Path, tests: list[str], *, timeout_s
                 *("-m", "not long", "--timeout", "60", *tests),
             ],
             cwd=TESTS.parent,
-            env={**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": "1"},
+            env={**os.environ, "PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": "1"},
             capture_output=True,
             text=True,
             timeout=timeout_s,
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return "it never comes to an end"
+        return "timeout"
     if done.returncode == 0:
         return None
     found = re.search(r"^(?:FAILED|ERROR) (.+?)(?: - |$)", done.stdout, re.MULTILINE)

@@ -17,8 +17,8 @@ def main() -> None:
     for number, variant in enumerate(ALL, start=1):
         found = []
         for tests in (RULES, SIMULATION) if with_simulation else (RULES,):
-            with tempfile.TemporaryDirectory() as folder:
-                found.append(first_failure(variant, Path(folder), tests, timeout_s=300) or "missed")
+            with tempfile.TemporaryDirectory() as directory:
+                found.append(first_failure(variant, Path(directory), tests, timeout_s=300) or "missed")
         rule, *simulation = found
         simulated = "" if not simulation else "missed" if simulation == ["missed"] else "caught"
         print(f"| {number}. {variant.name} | `{rule}` | {simulated} |", flush=True)

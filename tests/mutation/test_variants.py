@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from mutation.patching import RULES, first_failure, patched_source
-from mutation.variants import ALL, NAMED, Variant
+from mutation.variants import ALL, KNOWN_BUGS, Variant
 
 pytestmark = pytest.mark.long
 
@@ -19,7 +19,7 @@ def test_variant_applies(variant: Variant) -> None:
 
 def test_all_known_bugs_are_listed() -> None:
     """All 26 known bugs have a variant."""
-    assert len(NAMED) == 26
+    assert len(KNOWN_BUGS) == 26
 
 
 @pytest.mark.timeout(180)
@@ -32,4 +32,4 @@ def test_rule_tests_catch_variant(variant: Variant, tmp_path: Path) -> None:
 @pytest.mark.timeout(180)
 def test_unmodified_copy_passes(tmp_path: Path) -> None:
     """An unmodified copy passes, so any failure is caused by the injected bug."""
-    assert first_failure(Variant("as it is", ()), tmp_path, RULES, timeout_s=120) is None
+    assert first_failure(Variant("unmodified", ()), tmp_path, RULES, timeout_s=120) is None

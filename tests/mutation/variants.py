@@ -28,22 +28,22 @@ def _variant(name: str, *edits: tuple[str, str, str]) -> Variant:
 
 
 _ELECTION = "core/election.py"
-_FOLLOWING = "core/following.py"
+_FOLLOWER = "core/follower.py"
 _LOG = "core/log.py"
 _NODE = "core/node.py"
 _READS = "core/reads.py"
-_RECEIVING = "core/receiving.py"
+_DISPATCH = "core/dispatch.py"
 _RECONFIGURATION = "core/reconfiguration.py"
 _REPLICATION = "core/replication.py"
 _ROLES = "core/roles.py"
 
-NAMED = (
+KNOWN_BUGS = (
     _variant(
-        "answers an append before the sync",
+        "acknowledges an append before the sync",
         (
-            _FOLLOWING,
-            "state.send_after_sync(Message(MessageKind.APPEND_ANSWER",
-            "state.send(Message(MessageKind.APPEND_ANSWER",
+            _FOLLOWER,
+            "state.send_after_sync(Message(MessageKind.APPEND_RESPONSE",
+            "state.send(Message(MessageKind.APPEND_RESPONSE",
         ),
     ),
     _variant(
@@ -58,17 +58,17 @@ NAMED = (
         ),
     ),
     _variant(
-        "the vote is not kept over a restart",
-        (_NODE, "vote=recovered.hard_state.vote,", "vote=NOBODY,"),
+        "the vote is lost on restart",
+        (_NODE, "vote=recovered.hard_state.vote,", "vote=NO_MEMBER,"),
     ),
     _variant(
-        "term and vote are not kept over a restart",
+        "term and vote are lost on restart",
         (
             _NODE,
             "term=max(recovered.hard_state.term, recovered.snapshot.term),",
             "term=max([recovered.snapshot.term, *(entry.term for entry in recovered.entries)]),",
         ),
-        (_NODE, "vote=recovered.hard_state.vote,", "vote=NOBODY,"),
+        (_NODE, "vote=recovered.hard_state.vote,", "vote=NO_MEMBER,"),
     ),
     _variant(
         "the vote is cleared on a step-down within the term",
@@ -84,11 +84,15 @@ NAMED = (
     ),
     _variant(
         "half of an even number is a quorum",
-        ("core/quorum.py", "return voters // 2 + 1", "return (voters + 1) // 2"),
+        ("core/progress.py", "return voters // 2 + 1", "return (voters + 1) // 2"),
     ),
     _variant(
-        "votes without a look at the candidate's log",
-        (_ELECTION, "granted = free and state.log.is_up_to_date(message.index, message.log_term)", "granted = free"),
+        "votes without checking the candidate's log",
+        (
+            _ELECTION,
+            "granted = can_vote and state.log.is_up_to_date(message.index, message.log_term)",
+            "granted = can_vote",
+        ),
     ),
     _variant(
         "the longer log wins, whatever its last term",
@@ -105,14 +109,14 @@ NAMED = (
     _variant(
         "an append without entries truncates",
         (
-            _FOLLOWING,
+            _FOLLOWER,
             "    log.merge(message.entries)\n",
             "    log.merge(message.entries)\n    if not message.entries:\n        log._truncate(message.index + 1)\n",
         ),
     ),
     _variant(
         "a snapshot commits entries that do not match it",
-        (_FOLLOWING, "if log.matches(meta.index, meta.term):", "if meta.index <= log.last_index:"),
+        (_FOLLOWER, "if log.matches(meta.index, meta.term):", "if meta.index <= log.last_index:"),
     ),
     _variant(
         "a heartbeat's commit index is not bounded by the match",
@@ -121,7 +125,7 @@ NAMED = (
     _variant(
         "the term of the previous entry is not compared",
         (
-            _FOLLOWING,
+            _FOLLOWER,
             "if not log.matches(message.index, message.log_term):",
             "if message.index > log.last_index:",
         ),
@@ -129,44 +133,44 @@ NAMED = (
     _variant(
         "an append of an earlier term is accepted",
         (
-            _RECEIVING,
-            "elif message.term == state.term or _come_to_terms(state, message):",
+            _DISPATCH,
+            "elif message.term == state.term or _handle_term(state, message):",
             (
                 "elif (message.term <= state.term and kind is MessageKind.APPEND) or message.term == state.term"
-                " or _come_to_terms(state, message):"
+                " or _handle_term(state, message):"
             ),
         ),
         (
-            _RECEIVING,
-            "        raise SafetyBroken(f",
-            "        return\n        raise SafetyBroken(f",
+            _DISPATCH,
+            "        raise SafetyViolation(f",
+            "        return\n        raise SafetyViolation(f",
         ),
     ),
     _variant(
-        "the match is taken from an answer of an earlier term",
+        "the match is taken from a response of an earlier term",
         (
-            _RECEIVING,
-            "elif message.term == state.term or _come_to_terms(state, message):",
+            _DISPATCH,
+            "elif message.term == state.term or _handle_term(state, message):",
             (
-                "elif (message.term <= state.term and kind is MessageKind.APPEND_ANSWER) or message.term == state.term"
-                " or _come_to_terms(state, message):"
+                "elif (message.term <= state.term and kind is MessageKind.APPEND_RESPONSE) or message.term == state.term"
+                " or _handle_term(state, message):"
             ),
         ),
     ),
     _variant(
-        "reads without a round of a quorum",
+        "reads without quorum confirmation",
         (_READS, "for voter_id in state.voter_ids) < queue.round:", "for voter_id in state.voter_ids) < 0:"),
     ),
     _variant(
-        "reads before an entry of the own term is committed",
+        "reads before an entry of the current term is committed",
         (_READS, "and not state.reads.confirming and state.has_committed_in_term", "and not state.reads.confirming"),
     ),
     _variant(
-        "two changes of members in flight",
+        "two membership changes in flight",
         (_RECONFIGURATION, "    if state.log.membership_indexes:\n", "    if False:\n"),
     ),
     _variant(
-        "campaigns and counts without the changes that are not applied",
+        "ignores unapplied membership changes",
         (_RECONFIGURATION, "    for index in state.log.membership_indexes:\n", "    for index in ():\n"),
     ),
     _variant(
@@ -178,7 +182,7 @@ NAMED = (
         ),
     ),
     _variant(
-        "the vote of one who is no voter counts",
+        "a non-voter's vote counts",
         (
             _ELECTION,
             "sum(1 for voter_id in state.voter_ids if state.votes.get(voter_id) is True)",
@@ -187,7 +191,7 @@ NAMED = (
     ),
     _variant(
         "a snapshot is applied over a longer log",
-        (_FOLLOWING, "if log.matches(meta.index, meta.term):", "if False:"),
+        (_FOLLOWER, "if log.matches(meta.index, meta.term):", "if False:"),
     ),
     _variant(
         "entries are written before the hard state",
@@ -198,50 +202,50 @@ NAMED = (
         ),
     ),
     _variant(
-        "a leader without a quorum stays",
-        (_REPLICATION, "if not hears_quorum(state):", "if False:"),
+        "a leader without a quorum does not step down",
+        (_REPLICATION, "if not has_active_quorum(state):", "if False:"),
     ),
     _variant(
-        "votes though a leader lives",
-        (_RECEIVING, "and election.holds_lease(state)", "and False"),
+        "ignores the leader lease",
+        (_DISPATCH, "and election.holds_lease(state)", "and False"),
     ),
 )
 
-FURTHER = (
+EXTRA_BUGS = (
     _variant(
         "grants a vote before the sync",
-        (_ELECTION, "    state.send_after_sync(answer)", "    state.send(answer)"),
+        (_ELECTION, "    state.send_after_sync(response)", "    state.send(response)"),
     ),
     _variant(
         "asks for votes before the sync",
         (_ELECTION, "send = state.send_after_sync if kind is MessageKind.VOTE else state.send", "send = state.send"),
     ),
     _variant(
-        "counts the own vote before the sync",
+        "counts its own vote before the sync",
         (
             _ELECTION,
-            "    _ask(state, MessageKind.VOTE, state.term)\n",
-            "    _ask(state, MessageKind.VOTE, state.term)\n    own_vote_persisted(state)\n",
+            "    _request_votes(state, MessageKind.VOTE, state.term)\n",
+            "    _request_votes(state, MessageKind.VOTE, state.term)\n    own_vote_persisted(state)\n",
         ),
     ),
     _variant(
-        "commits beyond what was compared",
-        (_FOLLOWING, "log.commit_to(min(message.commit, matched))", "log.commit_to(message.commit)"),
+        "commits beyond the matched entries",
+        (_FOLLOWER, "log.commit_to(min(message.commit, matched))", "log.commit_to(message.commit)"),
     ),
     _variant(
         "a pre-vote raises the term",
-        (_RECEIVING, "    if not is_pre_vote:\n", "    if True:\n"),
+        (_DISPATCH, "    if not is_pre_vote:\n", "    if True:\n"),
     ),
     _variant(
-        "answers to an earlier round confirm a read",
+        "responses to an earlier round confirm a read",
         (_READS, "    queue.round += 1\n", "    queue.round = 1\n"),
     ),
     _variant(
-        "changes members before the own term has a committed entry",
+        "changes the membership before committing in its term",
         (_RECONFIGURATION, "    if not state.has_committed_in_term:\n", "    if False:\n"),
     ),
     _variant(
-        "a removed id comes back",
+        "a removed ID is reused",
         ("membership.py", "        if raft_id in self.removed_ids:\n", "        if False:\n"),
     ),
     _variant(
@@ -273,17 +277,17 @@ FURTHER = (
         ),
     ),
     _variant(
-        "a change that was replaced goes on counting",
+        "a replaced change stays in effect",
         (
-            _FOLLOWING,
+            _FOLLOWER,
             "    if log.membership_indexes != state.known_changes:\n",
             "    if len(log.membership_indexes) > len(state.known_changes):\n",
         ),
     ),
     _variant(
-        "the commit index falls",
+        "the commit index decreases",
         (_LOG, "        if index <= self.commit:\n            return False\n", ""),
     ),
 )
 
-ALL = NAMED + FURTHER
+ALL = KNOWN_BUGS + EXTRA_BUGS

@@ -141,7 +141,7 @@ class RaftObserver(Observer):
         del duration_s
         self._metrics.snapshots_installed.inc()
 
-    def election_begun(self) -> None:
+    def election_started(self) -> None:
         """See `Observer`."""
         self._metrics.elections.inc()
 

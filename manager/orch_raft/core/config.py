@@ -28,7 +28,7 @@ class CoreConfig:
     max_apply_bytes: int = 4 * _MIB
     #: Maximum number of reads awaiting confirmation.
     max_waiting_reads: int = 4096
-    #: Maximum persisted and applied entry data kept in memory. Older entries are read through `LogView`.
+    #: Entry data in memory above which the entries covered by the snapshot are evicted.
     memory_bytes: int = 64 * _MIB
     #: How far a learner may lag behind the leader and still be promoted.
     promotion_lag_entries: int = 1024
@@ -46,7 +46,7 @@ class CoreConfig:
             raise ValueError("raft_id must be positive")
         if self.heartbeat_ticks < 1 or self.election_ticks <= self.heartbeat_ticks:
             raise ValueError("election_ticks must be above heartbeat_ticks, which must be at least 1")
-        bounds = (
+        limits = (
             self.max_append_bytes,
             self.max_inflight_appends,
             self.max_inflight_bytes,
@@ -54,5 +54,5 @@ class CoreConfig:
             self.max_apply_bytes,
             self.max_waiting_reads,
         )
-        if min(bounds) < 1:
+        if min(limits) < 1:
             raise ValueError("every limit must be at least 1")

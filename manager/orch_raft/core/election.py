@@ -3,12 +3,12 @@
 Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3).
 """
 
-from orch_raft.core.messages import NOBODY, Message, MessageKind
+from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.roles import become_candidate, become_follower, become_leader, become_pre_candidate
 from orch_raft.core.state import MemberState
 from orch_raft.engine import Role
 
-_ANSWERS = {MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_ANSWER, MessageKind.VOTE: MessageKind.VOTE_ANSWER}
+_RESPONSES = {MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_RESPONSE, MessageKind.VOTE: MessageKind.VOTE_RESPONSE}
 
 
 def tick(state: MemberState) -> None:
@@ -22,7 +22,7 @@ def tick(state: MemberState) -> None:
 
 def may_campaign(state: MemberState) -> bool:
     """Returns whether this member may start an election."""
-    return not state.leads and state.may_be_needed and not state.removed and not state.installing
+    return not state.is_leader and state.is_electable and not state.removed and not state.installing
 
 
 def campaign(state: MemberState) -> None:
@@ -30,25 +30,25 @@ def campaign(state: MemberState) -> None:
     become_pre_candidate(state)
     state.votes[state.raft_id] = True
     if not _won(state):
-        _ask(state, MessageKind.PRE_VOTE, state.term + 1)
+        _request_votes(state, MessageKind.PRE_VOTE, state.term + 1)
     else:
-        stand_for_election(state)
+        start_election(state)
 
 
-def stand_for_election(state: MemberState, *, transferred: bool = False) -> None:
+def start_election(state: MemberState, *, transferred: bool = False) -> None:
     """Increments the term and requests votes."""
     become_candidate(state, transferred=transferred)
-    _ask(state, MessageKind.VOTE, state.term)
+    _request_votes(state, MessageKind.VOTE, state.term)
 
 
 def own_vote_persisted(state: MemberState) -> None:
     """Counts the candidate's own vote, now that a crash can no longer erase it."""
     if state.role is Role.CANDIDATE and state.raft_id not in state.votes:
         state.votes[state.raft_id] = True
-        _judge(state)
+        _tally_votes(state)
 
 
-def _ask(state: MemberState, kind: MessageKind, term: int) -> None:
+def _request_votes(state: MemberState, kind: MessageKind, term: int) -> None:
     # A vote request advertises the log, so it waits for the sync. Otherwise a candidate could lose the tail of its log
     # in a crash and still win on the earlier request. A pre-vote cannot elect anyone and need not wait.
     send = state.send_after_sync if kind is MessageKind.VOTE else state.send
@@ -69,7 +69,7 @@ def _ask(state: MemberState, kind: MessageKind, term: int) -> None:
 
 def holds_lease(state: MemberState) -> bool:
     """Returns whether this member is the leader or has heard from one within the minimum election timeout."""
-    return state.leads or (state.leader_id != NOBODY and state.election_elapsed < state.config.election_ticks)
+    return state.is_leader or (state.leader_id != NO_MEMBER and state.election_elapsed < state.config.election_ticks)
 
 
 def handle_request(state: MemberState, message: Message) -> None:
@@ -78,37 +78,37 @@ def handle_request(state: MemberState, message: Message) -> None:
     The candidate need not be in the local membership, which may be out of date (thesis, section 4.1).
     """
     is_pre_vote = message.kind is MessageKind.PRE_VOTE
-    free = (
+    can_vote = (
         state.vote == message.sender
-        or (state.vote == NOBODY and state.leader_id == NOBODY)
+        or (state.vote == NO_MEMBER and state.leader_id == NO_MEMBER)
         or (is_pre_vote and message.term > state.term)
     )
-    granted = free and state.log.is_up_to_date(message.index, message.log_term)
-    answer = Message(
-        _ANSWERS[message.kind],
+    granted = can_vote and state.log.is_up_to_date(message.index, message.log_term)
+    response = Message(
+        _RESPONSES[message.kind],
         state.raft_id,
         message.sender,
         message.term if granted else state.term,
         reject=not granted,
     )
     if is_pre_vote:
-        state.send(answer)
+        state.send(response)
         return
     if granted:
         state.vote = message.sender
         state.election_elapsed = 0
-    state.send_after_sync(answer)
+    state.send_after_sync(response)
 
 
-def handle_answer(state: MemberState, message: Message) -> None:
+def handle_response(state: MemberState, message: Message) -> None:
     """Counts a vote if it belongs to the current campaign."""
-    if message.kind is MessageKind.PRE_VOTE_ANSWER:
+    if message.kind is MessageKind.PRE_VOTE_RESPONSE:
         if state.role is not Role.PRE_CANDIDATE or (not message.reject and message.term != state.term + 1):
             return
     elif state.role is not Role.CANDIDATE:
         return
     state.votes.setdefault(message.sender, not message.reject)
-    _judge(state)
+    _tally_votes(state)
 
 
 def _won(state: MemberState) -> bool:
@@ -121,12 +121,12 @@ def _lost(state: MemberState) -> bool:
     return refused > len(state.voter_ids) - state.quorum
 
 
-def _judge(state: MemberState) -> None:
+def _tally_votes(state: MemberState) -> None:
     """Changes role once the vote is won or lost. Only voters count."""
     if _won(state):
         if state.role is Role.PRE_CANDIDATE:
-            stand_for_election(state)
+            start_election(state)
         else:
             become_leader(state)
     elif _lost(state):
-        become_follower(state, state.term, NOBODY)
+        become_follower(state, state.term, NO_MEMBER)

@@ -1,11 +1,10 @@
-"""The core's view of the log: recent entries in memory, older ones through `LogView`."""
+"""The core's in-memory copy of the log."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from orch_raft.core.log_view import LogView
 from orch_raft.core.ready import Recovered
-from orch_raft.errors import SafetyBroken
+from orch_raft.errors import SafetyViolation
 from orch_raft.log.records import Entry, EntryKind
 from orch_raft.membership import SnapshotMeta
 
@@ -13,8 +12,7 @@ from orch_raft.membership import SnapshotMeta
 class RaftLog:
     """The log entries and the persisted, commit and applied indexes."""
 
-    def __init__(self, recovered: Recovered, view: LogView | None, memory_bytes: int) -> None:
-        self._view = view
+    def __init__(self, recovered: Recovered, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
         #: The latest local snapshot.
         self.snapshot = recovered.snapshot
@@ -27,15 +25,15 @@ class RaftLog:
         #: Indexes of the unapplied MEMBERSHIP entries, in order.
         self.membership_indexes: list[int] = []
         #: Last index that was applied.
-        self.applied = self._handed_out = self.snapshot.index
-        self._take_recovered(recovered.entries)
+        self.applied = self._applying = self.snapshot.index
+        self._load_recovered(recovered.entries)
         #: Last index known to be committed.
         self.commit = max(self.snapshot.index, min(recovered.hard_state.commit, self.last_index))
         #: Last index known to be on this member's disk.
-        self.persisted = self._handed_to_disk = self.last_index
-        self._sliced: tuple[int, int, Sequence[Entry]] = (0, 0, ())
+        self.persisted = self._persisting = self.last_index
+        self._slice_cache: tuple[int, int, Sequence[Entry]] = (0, 0, ())
 
-    def _take_recovered(self, entries: Sequence[Entry]) -> None:
+    def _load_recovered(self, entries: Sequence[Entry]) -> None:
         """Loads the recovered entries after checking them against the snapshot."""
         snapshot = self.snapshot
         if not entries or entries[-1].index < snapshot.index:
@@ -74,21 +72,21 @@ class RaftLog:
 
     def end_bytes(self, index: int) -> int:
         """Returns the cumulative data size through `index`. Only differences between two results are meaningful."""
-        place = index - self._base_index
-        if place <= 0:
+        position = index - self._base_index
+        if position <= 0:
             return self._base_end
-        return self._ends[min(place, len(self._ends)) - 1] if self._ends else self._base_end
+        return self._ends[min(position, len(self._ends)) - 1] if self._ends else self._base_end
 
     def term(self, index: int) -> int | None:
         """Returns the term of an entry, or None if it does not exist or has been compacted."""
-        place = index - self._base_index
-        if place > 0:
-            return self._entries[place - 1].term if place <= len(self._entries) else None
-        if place == 0:
+        position = index - self._base_index
+        if position > 0:
+            return self._entries[position - 1].term if position <= len(self._entries) else None
+        if position == 0:
             return self._base_term
         if index == self.snapshot.index:
             return self.snapshot.term
-        return self._view.term(index) if self._view else None
+        return None
 
     def matches(self, index: int, term: int) -> bool:
         """Returns whether the log has an entry with this index and term (Raft paper, section 5.3)."""
@@ -104,18 +102,18 @@ class RaftLog:
 
     def slice(self, first_index: int, max_bytes: int) -> Sequence[Entry]:
         """Returns up to `max_bytes` of entries, but at least one unless `first_index` has been compacted."""
-        place = first_index - self._base_index - 1
-        if place < 0:
-            return self._view.entries(first_index, self._base_index, max_bytes) if self._view else ()
-        end = bisect_right(self._ends, self.end_bytes(first_index - 1) + max_bytes, place)
-        end = max(end, place + 1)
-        if self._sliced[0] == first_index and self._sliced[1] == end + self._base_index:
-            return self._sliced[2]
-        entries = self._entries[place:end]
-        self._sliced = (first_index, end + self._base_index, entries)
+        position = first_index - self._base_index - 1
+        if position < 0:
+            return ()
+        end = bisect_right(self._ends, self.end_bytes(first_index - 1) + max_bytes, position)
+        end = max(end, position + 1)
+        if self._slice_cache[0] == first_index and self._slice_cache[1] == end + self._base_index:
+            return self._slice_cache[2]
+        entries = self._entries[position:end]
+        self._slice_cache = (first_index, end + self._base_index, entries)
         return entries
 
-    def last_possible_match(self, index: int, term: int) -> tuple[int, int]:
+    def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """Returns the index and term of the last entry at or before `index` whose term is at most `term`.
 
         A log that has `term` at `index` cannot match this one beyond that entry, so one round trip skips a whole term
@@ -154,25 +152,25 @@ class RaftLog:
         if first_index > self.last_index:
             self.append(entries)
             return
-        for place, entry in enumerate(entries):
+        for position, entry in enumerate(entries):
             if entry.index > self.last_index:
-                self.append(entries[place:])
+                self.append(entries[position:])
                 return
             if not self.matches(entry.index, entry.term):
                 if entry.index <= self.commit:
-                    raise SafetyBroken(f"entry {entry.index} from the leader conflicts with a committed entry")
+                    raise SafetyViolation(f"entry {entry.index} from the leader conflicts with a committed entry")
                 self._truncate(entry.index)
-                self.append(entries[place:])
+                self.append(entries[position:])
                 return
 
     def _truncate(self, first_index: int) -> None:
-        place = first_index - self._base_index - 1
-        del self._entries[place:]
-        del self._ends[place:]
+        position = first_index - self._base_index - 1
+        del self._entries[position:]
+        del self._ends[position:]
         self.membership_indexes = [index for index in self.membership_indexes if index < first_index]
         self.persisted = min(self.persisted, first_index - 1)
-        self._handed_to_disk = min(self._handed_to_disk, first_index - 1)
-        self._sliced = (0, 0, ())
+        self._persisting = min(self._persisting, first_index - 1)
+        self._slice_cache = (0, 0, ())
 
     def commit_to(self, index: int) -> bool:
         """Advances the commit index, at most to the end of the log, and returns whether it changed."""
@@ -189,34 +187,34 @@ class RaftLog:
         self._ends.clear()
         self._base_index, self._base_term = meta.index, meta.term
         self.membership_indexes = []
-        self.commit = self.persisted = self._handed_to_disk = self._handed_out = meta.index
-        self._sliced = (0, 0, ())
+        self.commit = self.persisted = self._persisting = self._applying = meta.index
+        self._slice_cache = (0, 0, ())
 
     # ---- output for Ready ------------------------------------------------------------------------
 
     def take_unwritten(self) -> Sequence[Entry]:
         """Returns the entries that have not been passed to storage yet. Each is returned once."""
-        place = self._handed_to_disk - self._base_index
-        self._handed_to_disk = self.last_index
-        return self._entries[place:] if place < len(self._entries) else ()
+        position = self._persisting - self._base_index
+        self._persisting = self.last_index
+        return self._entries[position:] if position < len(self._entries) else ()
 
     @property
     def has_unwritten(self) -> bool:
         """Whether `take_unwritten` would return any entries."""
-        return self._handed_to_disk < self.last_index
+        return self._persisting < self.last_index
 
     def take_committed(self, max_bytes: int) -> Sequence[Entry]:
         """Returns up to `max_bytes` of newly committed entries, but at least one. Each is returned once."""
-        place = self._handed_out - self._base_index
-        end = bisect_right(self._ends, self.end_bytes(self._handed_out) + max_bytes, place)
-        end = min(max(end, place + 1), self.commit - self._base_index)
-        self._handed_out = self._base_index + end
-        return self._entries[place:end]
+        position = self._applying - self._base_index
+        end = bisect_right(self._ends, self.end_bytes(self._applying) + max_bytes, position)
+        end = min(max(end, position + 1), self.commit - self._base_index)
+        self._applying = self._base_index + end
+        return self._entries[position:end]
 
     @property
     def has_committed(self) -> bool:
         """Whether `take_committed` would return any entries."""
-        return self._handed_out < self.commit
+        return self._applying < self.commit
 
     def persisted_to(self, index: int, term: int) -> None:
         """Marks the log as persisted through an entry, unless that entry has since been replaced."""
@@ -227,17 +225,16 @@ class RaftLog:
         """Marks the log as applied through `index` and evicts old entries from memory."""
         self.applied = max(self.applied, index)
         if self.membership_indexes and self.membership_indexes[0] <= index:
-            self.membership_indexes = [place for place in self.membership_indexes if place > index]
+            self.membership_indexes = [position for position in self.membership_indexes if position > index]
         if self._ends and self._ends[-1] - self._base_end > self._memory_bytes:
-            keep_from = bisect_right(self._ends, self._ends[-1] - self._memory_bytes // 2)
-            # Without a view, evicted entries are only available through the snapshot.
-            self._forget(self._base_index + keep_from if self._view else self.snapshot.index)
+            # A follower can only get evicted entries through the snapshot.
+            self._evict(self.snapshot.index)
 
     def compacted(self, first_index: int) -> None:
         """Records that the log on disk now starts at `first_index`."""
-        self._forget(min(first_index - 1, self.snapshot.index))
+        self._evict(min(first_index - 1, self.snapshot.index))
 
-    def _forget(self, through_index: int) -> None:
+    def _evict(self, through_index: int) -> None:
         """Evicts entries from memory, provided that they are applied and persisted."""
         count = min(through_index, self.applied, self.persisted) - self._base_index
         if count <= 0:
@@ -247,4 +244,4 @@ class RaftLog:
         self._base_index += count
         del self._entries[:count]
         del self._ends[:count]
-        self._sliced = (0, 0, ())
+        self._slice_cache = (0, 0, ())

@@ -8,7 +8,7 @@ from orch_raft.log.records import Entry
 from orch_raft.membership import SnapshotMeta
 
 #: Placeholder ID for no leader, no vote or no transfer target.
-NOBODY = 0
+NO_MEMBER = 0
 
 
 class MessageKind(IntEnum):
@@ -16,23 +16,23 @@ class MessageKind(IntEnum):
 
     #: AppendEntries in the Raft paper.
     APPEND = 1
-    APPEND_ANSWER = 2
+    APPEND_RESPONSE = 2
     #: Asks whether the receiver would grant its vote, without changing any term (thesis, section 9.6).
     PRE_VOTE = 3
-    PRE_VOTE_ANSWER = 4
+    PRE_VOTE_RESPONSE = 4
     #: RequestVote in the Raft paper.
     VOTE = 5
-    VOTE_ANSWER = 6
+    VOTE_RESPONSE = 6
     #: Asserts leadership and carries the commit index.
     HEARTBEAT = 7
-    HEARTBEAT_ANSWER = 8
+    HEARTBEAT_RESPONSE = 8
     #: Outgoing: asks the driver to send a snapshot. Incoming: a complete snapshot has been staged on disk.
     SNAPSHOT = 9
     #: Tells the target of a leadership transfer to campaign immediately (thesis, section 3.10).
     TIMEOUT_NOW = 10
     #: A follower asks its leader for an index at which a read is linearizable (thesis, section 6.4).
     READ_INDEX = 11
-    READ_INDEX_ANSWER = 12
+    READ_INDEX_RESPONSE = 12
     #: Notifies the receiver that it was permanently removed from the cluster.
     REMOVED = 13
 
@@ -46,10 +46,10 @@ class Message:
     sender: int
     #: Raft ID of the receiver.
     to: int
-    #: The sender's term. In PRE_VOTE and a granted PRE_VOTE_ANSWER, the term of the proposed election.
+    #: The sender's term. In PRE_VOTE and a granted PRE_VOTE_RESPONSE, the term of the proposed election.
     term: int
-    #: APPEND: the index before `entries`. APPEND_ANSWER: the last persisted matching index or, with `reject`, the
-    #: `index` of the rejected APPEND. PRE_VOTE and VOTE: the candidate's last index. READ_INDEX_ANSWER: the read index.
+    #: APPEND: the index before `entries`. APPEND_RESPONSE: the last persisted matching index or, with `reject`, the
+    #: `index` of the rejected APPEND. PRE_VOTE and VOTE: the candidate's last index. READ_INDEX_RESPONSE: the read index.
     index: int = 0
     #: Term of the entry at `index` in APPEND, PRE_VOTE, VOTE.
     log_term: int = 0
@@ -59,7 +59,7 @@ class Message:
     entries: Sequence[Entry] = ()
     #: Whether this response rejects the request.
     reject: bool = False
-    #: In a rejecting APPEND_ANSWER, the last index at which the logs may match.
+    #: In a rejecting APPEND_RESPONSE, the last index at which the logs may match.
     hint_index: int = 0
     #: Term of the entry at `hint_index`.
     hint_term: int = 0

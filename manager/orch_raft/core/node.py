@@ -5,11 +5,10 @@ from collections.abc import Sequence
 
 from orch_raft.core import election, reads, reconfiguration, replication, transfer
 from orch_raft.core.config import CoreConfig
+from orch_raft.core.dispatch import receive
 from orch_raft.core.log import RaftLog
-from orch_raft.core.log_view import LogView
-from orch_raft.core.messages import NOBODY, Message
+from orch_raft.core.messages import NO_MEMBER, Message
 from orch_raft.core.ready import PeerStatus, Proposed, Ready, Recovered, Refused
-from orch_raft.core.receiving import receive
 from orch_raft.core.state import MemberState
 from orch_raft.engine import MembershipChange, Role
 from orch_raft.log.records import HardState
@@ -39,23 +38,20 @@ class RaftNode:
     No method blocks, and all may be called in any state.
     """
 
-    def __init__(
-        self, config: CoreConfig, recovered: Recovered, rng: random.Random, log_view: LogView | None = None
-    ) -> None:
+    def __init__(self, config: CoreConfig, recovered: Recovered, rng: random.Random) -> None:
         """Creates a follower from recovered state.
 
         Args:
             config: Limits and timers.
             recovered: The state read from disk. The state machine must already be restored from its snapshot.
             rng: Randomises the election timeout.
-            log_view: Provides older entries. Without it, a follower that needs them receives a snapshot.
 
         Raises:
             ValueError: The recovered state is inconsistent.
         """
         self._state = MemberState(
             config=config,
-            log=RaftLog(recovered, log_view, config.memory_bytes),
+            log=RaftLog(recovered, config.memory_bytes),
             membership=recovered.snapshot.membership,
             applied_membership=recovered.snapshot.membership,
             rng=rng,
@@ -67,11 +63,11 @@ class RaftNode:
             # A torn write cannot cause this, because the hard state precedes the entries in every batch.
             raise ValueError(f"the log has entries of term {state.log.last_term}, but the stored term is {state.term}")
         if recovered.hard_state.term < state.term:
-            state.vote = NOBODY
+            state.vote = NO_MEMBER
         reconfiguration.refresh(state)
         state.reset_election_timer()
-        self._told_hard_state = recovered.hard_state
-        self._told_standing = self._standing()
+        self._prev_hard_state = recovered.hard_state
+        self._prev_soft_state = self._soft_state()
 
     # ---- events ----------------------------------------------------------------------------------
 
@@ -79,7 +75,7 @@ class RaftNode:
         """Advances the logical clock by one tick."""
         state = self._state
         state.now += 1
-        if state.leads:
+        if state.is_leader:
             transfer.tick(state)
             replication.tick(state)
         else:
@@ -93,7 +89,7 @@ class RaftNode:
         """Records that this Ready and all earlier ones are durable. For a batch, pass only the last one."""
         state = self._state
         state.log.persisted_to(ready.last_index, ready.last_term)
-        if state.leads:
+        if state.is_leader:
             replication.own_entries_persisted(state)
         elif ready.term == state.term:
             election.own_vote_persisted(state)
@@ -147,11 +143,11 @@ class RaftNode:
         The result appears in `Ready.reads` or `Ready.refused_reads`. A forwarded request can be lost, so retry with the
         same context. `context` must be unique across members and restarts, or a stale response could match it.
         """
-        return reads.ask(self._state, context)
+        return reads.request_index(self._state, context)
 
     def transfer(self, raft_id: int) -> Refused | None:
         """Starts a leadership transfer. Proposals are refused until it completes or `election_ticks` have passed."""
-        return transfer.begin(self._state, raft_id)
+        return transfer.start(self._state, raft_id)
 
     def campaign(self) -> None:
         """Campaigns immediately, as if the election timer had expired."""
@@ -180,17 +176,17 @@ class RaftNode:
             or outbox.refused_reads
             or outbox.snapshot
             or self._hard_state_changed()
-            or self._told_standing != self._standing()
+            or self._prev_soft_state != self._soft_state()
         )
 
     def ready(self) -> Ready:
         """Returns the work that has accumulated since the previous call."""
         self._flush()
         state, outbox, log = self._state, self._state.outbox, self._state.log
-        told = self._told_hard_state
+        previous = self._prev_hard_state
         hard_state: HardState | None = None
         if self._hard_state_changed():
-            hard_state = self._told_hard_state = HardState(state.term, state.vote, log.commit)
+            hard_state = self._prev_hard_state = HardState(state.term, state.vote, log.commit)
         entries = log.take_unwritten()
         ready = Ready(
             hard_state=hard_state,
@@ -198,7 +194,7 @@ class RaftNode:
             entries=entries,
             must_sync=bool(entries)
             or outbox.snapshot is not None
-            or (state.term, state.vote) != (told.term, told.vote),
+            or (state.term, state.vote) != (previous.term, previous.vote),
             messages=outbox.messages,
             messages_after_sync=outbox.after_sync,
             committed=log.take_committed(state.config.max_apply_bytes)
@@ -213,17 +209,17 @@ class RaftNode:
             last_index=log.last_index,
             last_term=log.last_term,
         )
-        self._told_standing = self._standing()
+        self._prev_soft_state = self._soft_state()
         outbox.clear()
         return ready
 
     def _flush(self) -> None:
         """Generates the leader's pending messages, coalesced over all steps since the last flush."""
         state = self._state
-        if not state.leads:
+        if not state.is_leader:
             return
-        if reads.may_begin_round(state):
-            reads.begin_round(state)
+        if reads.may_start_round(state):
+            reads.start_round(state)
             replication.send_heartbeats(state)
             reads.confirm(state)
         if state.replication_due:
@@ -232,10 +228,10 @@ class RaftNode:
                 replication.announce_commit(state)
 
     def _hard_state_changed(self) -> bool:
-        told, state = self._told_hard_state, self._state
-        return told.commit != state.log.commit or told.term != state.term or told.vote != state.vote
+        previous, state = self._prev_hard_state, self._state
+        return previous.commit != state.log.commit or previous.term != state.term or previous.vote != state.vote
 
-    def _standing(self) -> tuple[Role, int, int, bool]:
+    def _soft_state(self) -> tuple[Role, int, int, bool]:
         state = self._state
         return (state.role, state.term, state.leader_id, state.removed)
 
@@ -272,24 +268,14 @@ class RaftNode:
         return self._state.log.applied
 
     @property
-    def persisted_index(self) -> int:
-        """The highest index on the local disk. It may lag behind the applied index."""
-        return self._state.log.persisted
-
-    @property
     def last_index(self) -> int:
         """The index of the last log entry."""
         return self._state.log.last_index
 
     @property
-    def uncommitted_bytes(self) -> int:
-        """The data size of the entries after the commit index."""
-        return self._state.log.uncommitted_bytes
-
-    @property
     def commit_unannounced(self) -> bool:
         """Whether this leader still has to send the commit index to a follower (`CoreConfig.lazy_commit`)."""
-        return self._state.leads and replication.commit_unannounced(self._state)
+        return self._state.is_leader and replication.commit_unannounced(self._state)
 
     @property
     def membership(self) -> Membership:
@@ -297,19 +283,9 @@ class RaftNode:
         return self._state.applied_membership
 
     @property
-    def membership_in_force(self) -> Membership:
-        """The membership after all changes in the log. The last change may still be rolled back."""
-        return self._state.membership
-
-    @property
     def removed(self) -> bool:
         """Whether this member was permanently removed."""
         return self._state.removed
-
-    @property
-    def transfer_target(self) -> int:
-        """The target of the current leadership transfer, or 0 if there is none."""
-        return self._state.transfer_target
 
     def is_caught_up(self, raft_id: int) -> bool:
         """Returns whether a member has caught up enough to be promoted. Always false on a follower."""
@@ -322,9 +298,8 @@ class RaftNode:
             PeerStatus(
                 raft_id=peer.raft_id,
                 match=peer.match,
-                pace=peer.pace,
+                state=peer.state,
                 reachable=state.is_reachable(peer),
-                silent_ticks=state.now - peer.contact_tick,
             )
             for peer in state.peers.values()
             if peer.raft_id != state.raft_id

@@ -1,10 +1,11 @@
-"""The leader's record of each follower's progress, used for flow control."""
+"""The leader's record of each follower's progress, and the quorum arithmetic (Raft paper, section 5.4)."""
 
 from collections import deque
+from collections.abc import Iterable
 from enum import Enum
 
 
-class Pace(Enum):
+class ProgressState(Enum):
     """How the leader replicates to a follower."""
 
     #: Send one APPEND at a time until the match index is found.
@@ -24,11 +25,11 @@ class Progress:
         "inflight",
         "match",
         "next_index",
-        "pace",
         "pending_snapshot",
         "probe_sent",
         "raft_id",
         "read_round",
+        "state",
     )
 
     def __init__(self, raft_id: int, next_index: int, contact_tick: int) -> None:
@@ -37,7 +38,7 @@ class Progress:
         self.match = 0
         #: Index of the next entry to send.
         self.next_index = next_index
-        self.pace = Pace.PROBE
+        self.state = ProgressState.PROBE
         #: Index of the snapshot in flight.
         self.pending_snapshot = 0
         #: Whether a probe is awaiting its response.
@@ -51,30 +52,30 @@ class Progress:
         #: Latest read round that the member confirmed.
         self.read_round = 0
 
-    def _enter(self, pace: Pace) -> None:
-        self.pace = pace
+    def _enter(self, state: ProgressState) -> None:
+        self.state = state
         self.probe_sent = False
         self.pending_snapshot = 0
         self.inflight.clear()
 
     def become_probe(self, next_index: int | None = None) -> None:
         """Starts probing for the match index."""
-        self._enter(Pace.PROBE)
+        self._enter(ProgressState.PROBE)
         self.next_index = max(self.match + 1, next_index or 0)
 
     def become_replicate(self) -> None:
         """Starts pipelining after the match index."""
-        self._enter(Pace.REPLICATE)
+        self._enter(ProgressState.REPLICATE)
         self.next_index = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
         """Pauses replication until the snapshot at `index` is delivered."""
-        self._enter(Pace.SNAPSHOT)
+        self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
 
     def sent(self, last_index: int) -> None:
         """Records that entries through `last_index` were sent."""
-        if self.pace is Pace.REPLICATE:
+        if self.state is ProgressState.REPLICATE:
             if last_index >= self.next_index:
                 self.next_index = last_index + 1
                 self.inflight.append(last_index)
@@ -98,13 +99,24 @@ class Progress:
         Returns:
             False if the rejection is stale: it is not for the latest probe, or the entry has since matched.
         """
-        if self.pace is Pace.REPLICATE:
+        if self.state is ProgressState.REPLICATE:
             if index <= self.match:
                 return False
             self.become_probe()
             return True
-        if self.pace is Pace.SNAPSHOT or index != self.next_index - 1:
+        if self.state is ProgressState.SNAPSHOT or index != self.next_index - 1:
             return False
         self.next_index = max(self.match + 1, min(index, hint_index + 1))
         self.probe_sent = False
         return True
+
+
+def quorum(voters: int) -> int:
+    """Returns the size of a majority of `voters`."""
+    return voters // 2 + 1
+
+
+def reached_by_quorum(values: Iterable[int]) -> int:
+    """Returns the highest value that a majority of voters has reached, or 0 if there are no voters."""
+    ranked = sorted(values, reverse=True)
+    return ranked[quorum(len(ranked)) - 1] if ranked else 0

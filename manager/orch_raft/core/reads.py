@@ -5,8 +5,8 @@ prove that this member was still the leader when the round started, so the index
 then. Reads that arrive during a round wait for the next one.
 """
 
-from orch_raft.core.messages import NOBODY, Message, MessageKind
-from orch_raft.core.quorum import reached_by_quorum
+from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
+from orch_raft.core.progress import reached_by_quorum
 from orch_raft.core.ready import ConfirmedRead, RefusalReason, Refused
 from orch_raft.core.state import MemberState, ReadRequest
 
@@ -21,12 +21,12 @@ def enqueue(state: MemberState, context: bytes, reader_id: int) -> None:
     state.reads.waiting.append(ReadRequest(context, reader_id))
 
 
-def may_begin_round(state: MemberState) -> bool:
+def may_start_round(state: MemberState) -> bool:
     """Returns whether a round can start. A new leader must first commit an entry of its own term."""
-    return state.leads and bool(state.reads.waiting) and not state.reads.confirming and state.has_committed_in_term
+    return state.is_leader and bool(state.reads.waiting) and not state.reads.confirming and state.has_committed_in_term
 
 
-def begin_round(state: MemberState) -> None:
+def start_round(state: MemberState) -> None:
     """Starts a round for all queued reads. The caller must then send heartbeats."""
     queue = state.reads
     queue.confirming, queue.waiting = queue.waiting, []
@@ -54,7 +54,7 @@ def confirm(state: MemberState) -> None:
         else:
             state.send(
                 Message(
-                    MessageKind.READ_INDEX_ANSWER,
+                    MessageKind.READ_INDEX_RESPONSE,
                     state.raft_id,
                     request.reader_id,
                     state.term,
@@ -64,13 +64,13 @@ def confirm(state: MemberState) -> None:
             )
 
 
-def ask(state: MemberState, context: bytes) -> Refused | None:
+def request_index(state: MemberState, context: bytes) -> Refused | None:
     """Requests a read index for a local read."""
-    if state.leads:
+    if state.is_leader:
         if not has_room(state):
             return Refused(RefusalReason.TOO_MANY_READS)
         enqueue(state, context, state.raft_id)
-    elif state.leader_id == NOBODY:
+    elif state.leader_id == NO_MEMBER:
         return Refused(RefusalReason.NO_LEADER)
     else:
         state.send(Message(MessageKind.READ_INDEX, state.raft_id, state.leader_id, state.term, context=context))
@@ -79,13 +79,13 @@ def ask(state: MemberState, context: bytes) -> Refused | None:
 
 def handle_request(state: MemberState, message: Message) -> None:
     """Handles a ReadIndex request from another member."""
-    if state.leads and has_room(state):
+    if state.is_leader and has_room(state):
         enqueue(state, message.context, message.sender)
     else:
         state.refuse_read(ReadRequest(message.context, message.sender))
 
 
-def handle_answer(state: MemberState, message: Message) -> None:
+def handle_response(state: MemberState, message: Message) -> None:
     """Handles the leader's response to a ReadIndex request."""
     if message.reject:
         state.outbox.refused_reads.append(message.context)

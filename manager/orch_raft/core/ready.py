@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from orch_raft.core.messages import Message
-from orch_raft.core.progress import Pace
+from orch_raft.core.progress import ProgressState
 from orch_raft.engine import Role
 from orch_raft.log.records import Entry, HardState
 from orch_raft.membership import Membership, SnapshotMeta
@@ -83,11 +83,9 @@ class PeerStatus:
     raft_id: int
     #: Highest index known to be persisted on the member.
     match: int
-    pace: Pace
+    state: ProgressState
     #: Whether the member responded within the last election timeout.
     reachable: bool
-    #: Ticks since its last response, or since this leader was elected.
-    silent_ticks: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,8 @@ after committing both the previous change and an entry of its own term.
 """
 
 from orch_raft.core import reads, replication, transfer
-from orch_raft.core.messages import NOBODY, Message, MessageKind
-from orch_raft.core.progress import Pace, Progress
-from orch_raft.core.quorum import quorum
+from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
+from orch_raft.core.progress import Progress, ProgressState, quorum
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.core.roles import become_follower
 from orch_raft.core.state import MemberState
@@ -30,19 +29,19 @@ def propose(state: MemberState, change: MembershipChange) -> Proposed | Refused:
 
 
 def _refusal(state: MemberState, change: MembershipChange) -> Refused | None:
-    if not state.leads:
+    if not state.is_leader:
         return Refused(RefusalReason.NOT_LEADER)
-    if state.transfer_target != NOBODY:
+    if state.transfer_target != NO_MEMBER:
         return Refused(RefusalReason.TRANSFERRING)
     if not state.has_committed_in_term:
         return Refused(RefusalReason.TERM_NOT_COMMITTED)
     if state.log.membership_indexes:
         return Refused(RefusalReason.CHANGE_IN_FLIGHT)
-    return _misfit(state, change) or _quorum_refusal(state, state.membership.after(change))
+    return _validity_refusal(state, change) or _quorum_refusal(state, state.membership.after(change))
 
 
-def _misfit(state: MemberState, change: MembershipChange) -> Refused | None:
-    if (reason := state.membership.refusal(change)) is not None:
+def _validity_refusal(state: MemberState, change: MembershipChange) -> Refused | None:
+    if (reason := state.membership.refusal_reason(change)) is not None:
         return Refused(RefusalReason.CHANGE_INVALID, reason)
     if change.action is MembershipAction.PROMOTE and not is_caught_up(state, change.member.raft_id):
         return Refused(RefusalReason.LEARNER_BEHIND)
@@ -54,7 +53,7 @@ def is_caught_up(state: MemberState, raft_id: int) -> bool:
     peer = state.peers.get(raft_id)
     return (
         peer is not None
-        and peer.pace is Pace.REPLICATE
+        and peer.state is ProgressState.REPLICATE
         and state.is_reachable(peer)
         and state.log.last_index - peer.match <= state.config.promotion_lag_entries
     )
@@ -87,10 +86,10 @@ def refresh(state: MemberState) -> None:
     state.membership = membership
     state.voter_ids = frozenset(member.raft_id for member in membership.voters)
     state.removed = state.removed or state.raft_id in state.applied_membership.removed_ids
-    if state.leads:
-        _lead_changed_members(state)
-    elif state.role is not Role.FOLLOWER and not state.may_be_needed:
-        become_follower(state, state.term, NOBODY)
+    if state.is_leader:
+        _update_leader_peers(state)
+    elif state.role is not Role.FOLLOWER and not state.is_electable:
+        become_follower(state, state.term, NO_MEMBER)
 
 
 def _change_at(state: MemberState, index: int) -> MembershipChange:
@@ -103,8 +102,8 @@ def _change_at(state: MemberState, index: int) -> MembershipChange:
 def apply_up_to(state: MemberState, index: int) -> None:
     """Marks entries through `index` as applied, which makes their membership changes final."""
     membership = state.applied_membership
-    for place in [each for each in state.log.membership_indexes if each <= index]:
-        membership = membership.after(_change_at(state, place))
+    for change_index in [each for each in state.log.membership_indexes if each <= index]:
+        membership = membership.after(_change_at(state, change_index))
     state.log.applied_to(index)
     if membership is not state.applied_membership:
         state.applied_membership = membership
@@ -118,39 +117,39 @@ def restore(state: MemberState, membership: Membership) -> None:
     refresh(state)
 
 
-def _lead_changed_members(state: MemberState) -> None:
+def _update_leader_peers(state: MemberState) -> None:
     members = (*state.membership.members, *state.applied_membership.members)
     # A member whose removal is not committed may come back if another leader replaces that entry.
     present = {member.raft_id for member in members} | {state.raft_id}
     for raft_id in [each for each in state.peers if each not in present]:
         del state.peers[raft_id]
-        tell_removed(state, raft_id)
+        notify_removed(state, raft_id)
     for raft_id in sorted(present - state.peers.keys()):
         state.peers[raft_id] = Progress(raft_id, state.log.last_index + 1, state.now)
-    if not state.may_be_needed:
-        _leave_leadership(state)
+    if not state.is_electable:
+        _step_down(state)
         return
     if state.transfer_target not in state.voter_ids:
-        state.transfer_target = NOBODY
+        state.transfer_target = NO_MEMBER
     # The quorum may have shrunk.
     replication.advance_commit(state)
     reads.confirm(state)
     state.replication_due = True
 
 
-def _leave_leadership(state: MemberState) -> None:
+def _step_down(state: MemberState) -> None:
     """Steps down in favour of the most up-to-date voter once the leader's removal or demotion is committed.
 
     Until then it remains the leader but does not count towards the quorum (thesis, section 4.2.2).
     """
     voters = [state.peers[voter_id] for voter_id in state.voter_ids]
     best = max(voters, key=lambda peer: (peer.match, peer.raft_id))
-    transfer.tell_to_campaign(state, best.raft_id)
+    transfer.send_timeout_now(state, best.raft_id)
     replication.announce_commit(state)
-    become_follower(state, state.term, NOBODY)
+    become_follower(state, state.term, NO_MEMBER)
 
 
-def tell_removed(state: MemberState, raft_id: int) -> None:
+def notify_removed(state: MemberState, raft_id: int) -> None:
     """Notifies a removed member so that it can shut down."""
     state.send(Message(MessageKind.REMOVED, state.raft_id, raft_id, state.term))
 
@@ -159,4 +158,4 @@ def handle_removed(state: MemberState) -> None:
     """Marks this member as removed. This is permanent because IDs are never reused."""
     state.removed = True
     if state.role is not Role.FOLLOWER:
-        become_follower(state, state.term, NOBODY)
+        become_follower(state, state.term, NO_MEMBER)

@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 
 from orch_raft.core import reads, transfer
-from orch_raft.core.messages import NOBODY, Message, MessageKind
-from orch_raft.core.progress import Pace, Progress
-from orch_raft.core.quorum import reached_by_quorum
+from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
+from orch_raft.core.progress import Progress, ProgressState, reached_by_quorum
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.core.roles import become_follower
 from orch_raft.core.state import MemberState
@@ -14,8 +13,8 @@ from orch_raft.log.records import Entry, EntryKind
 
 def tick(state: MemberState) -> None:
     """Sends heartbeats when they are due, and steps down if the quorum is lost."""
-    if not hears_quorum(state):
-        become_follower(state, state.term, NOBODY)
+    if not has_active_quorum(state):
+        become_follower(state, state.term, NO_MEMBER)
         return
     state.heartbeat_elapsed += 1
     if state.heartbeat_elapsed >= state.config.heartbeat_ticks:
@@ -23,7 +22,7 @@ def tick(state: MemberState) -> None:
         send_heartbeats(state)
 
 
-def hears_quorum(state: MemberState) -> bool:
+def has_active_quorum(state: MemberState) -> bool:
     """Returns whether a majority of voters responded within the last election timeout (thesis, section 6.2)."""
     reachable = sum(1 for voter_id in state.voter_ids if state.is_reachable(state.peers[voter_id]))
     return reachable >= state.quorum
@@ -31,9 +30,9 @@ def hears_quorum(state: MemberState) -> bool:
 
 def propose(state: MemberState, data: Sequence[bytes]) -> Proposed | Refused:
     """Appends all of the commands to the log, or none."""
-    if not state.leads:
+    if not state.is_leader:
         return Refused(RefusalReason.NOT_LEADER)
-    if state.transfer_target != NOBODY:
+    if state.transfer_target != NO_MEMBER:
         return Refused(RefusalReason.TRANSFERRING)
     log, term = state.log, state.term
     uncommitted_bytes = log.uncommitted_bytes
@@ -90,9 +89,9 @@ def replicate(state: MemberState) -> None:
 
 
 def _may_send(state: MemberState, peer: Progress) -> bool:
-    if peer.pace is Pace.PROBE:
+    if peer.state is ProgressState.PROBE:
         return not peer.probe_sent
-    return peer.pace is Pace.REPLICATE and not _window_full(state, peer)
+    return peer.state is ProgressState.REPLICATE and not _window_full(state, peer)
 
 
 def _window_full(state: MemberState, peer: Progress) -> bool:
@@ -105,7 +104,7 @@ def _window_full(state: MemberState, peer: Progress) -> bool:
 def _send_entries(state: MemberState, peer: Progress) -> bool:
     """Sends one APPEND, or a snapshot if the entries were compacted. Returns whether any data was sent."""
     log = state.log
-    if peer.next_index > log.last_index and peer.pace is not Pace.PROBE:
+    if peer.next_index > log.last_index and peer.state is not ProgressState.PROBE:
         return False
     previous = peer.next_index - 1
     previous_term = log.term(previous)
@@ -140,7 +139,7 @@ def _send_append(state: MemberState, peer: Progress, message: Message) -> None:
 
 def _send_snapshot(state: MemberState, peer: Progress) -> bool:
     if not state.is_reachable(peer):
-        peer.probe_sent = peer.pace is Pace.PROBE
+        peer.probe_sent = peer.state is ProgressState.PROBE
         return False
     meta = state.log.snapshot
     peer.become_snapshot(meta.index)
@@ -151,39 +150,39 @@ def _send_snapshot(state: MemberState, peer: Progress) -> bool:
 # ---- responses -----------------------------------------------------------------------------------
 
 
-def handle_append_answer(state: MemberState, message: Message) -> None:
+def handle_append_response(state: MemberState, message: Message) -> None:
     """Updates a follower's progress from its response to an APPEND."""
     peer = state.peers.get(message.sender)
     if peer is None:
         return
     peer.contact_tick = state.now
     if message.reject:
-        _handle_refusal(state, peer, message)
+        _handle_rejection(state, peer, message)
     elif message.index <= state.log.last_index:
         _handle_acceptance(state, peer, message.index)
 
 
-def _handle_refusal(state: MemberState, peer: Progress, message: Message) -> None:
+def _handle_rejection(state: MemberState, peer: Progress, message: Message) -> None:
     hint_index = message.hint_index
     if message.hint_term:
-        hint_index, _ = state.log.last_possible_match(min(hint_index, state.log.last_index), message.hint_term)
+        hint_index, _ = state.log.find_conflict_by_term(min(hint_index, state.log.last_index), message.hint_term)
     if peer.refused(message.index, hint_index):
         state.replication_due = True
 
 
 def _handle_acceptance(state: MemberState, peer: Progress, index: int) -> None:
-    news = peer.accepted(index)
-    probe_found_it = peer.pace is Pace.PROBE and index >= peer.match
-    snapshot_arrived = peer.pace is Pace.SNAPSHOT and peer.match >= peer.pending_snapshot
-    if probe_found_it or snapshot_arrived:
+    advanced = peer.accepted(index)
+    probe_succeeded = peer.state is ProgressState.PROBE and index >= peer.match
+    snapshot_arrived = peer.state is ProgressState.SNAPSHOT and peer.match >= peer.pending_snapshot
+    if probe_succeeded or snapshot_arrived:
         peer.become_replicate()
     state.replication_due = True
-    if news:
+    if advanced:
         advance_commit(state)
-        transfer.hand_over_when_caught_up(state)
+        transfer.maybe_send_timeout_now(state)
 
 
-def handle_heartbeat_answer(state: MemberState, message: Message) -> None:
+def handle_heartbeat_response(state: MemberState, message: Message) -> None:
     """Marks a follower as active, counts it towards the read round and checks for lost APPENDs."""
     peer = state.peers.get(message.sender)
     if peer is None:
@@ -193,7 +192,7 @@ def handle_heartbeat_answer(state: MemberState, message: Message) -> None:
     if message.context:
         peer.read_round = max(peer.read_round, int.from_bytes(message.context, "big"))
         reads.confirm(state)
-    if peer.pace is Pace.REPLICATE and peer.match < state.log.last_index:
+    if peer.state is ProgressState.REPLICATE and peer.match < state.log.last_index:
         _probe_for_loss(state, peer)
     state.replication_due = True
 
@@ -236,13 +235,13 @@ def advance_commit(state: MemberState) -> None:
 def report_unreachable(state: MemberState, raft_id: int) -> None:
     """Falls back to probing, because pipelined entries may have been lost."""
     peer = state.peers.get(raft_id)
-    if peer is not None and peer.pace is Pace.REPLICATE:
+    if peer is not None and peer.state is ProgressState.REPLICATE:
         peer.become_probe()
 
 
 def report_snapshot(state: MemberState, raft_id: int, *, ok: bool) -> None:
     """Returns to probing after a snapshot transfer. To avoid flooding the follower, it waits for a response first."""
     peer = state.peers.get(raft_id)
-    if peer is not None and peer.pace is Pace.SNAPSHOT:
+    if peer is not None and peer.state is ProgressState.SNAPSHOT:
         peer.become_probe(peer.pending_snapshot + 1 if ok else None)
         peer.probe_sent = True

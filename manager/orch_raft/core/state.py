@@ -5,9 +5,8 @@ from dataclasses import dataclass, field
 
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.log import RaftLog
-from orch_raft.core.messages import NOBODY, Message, MessageKind
-from orch_raft.core.progress import Progress
-from orch_raft.core.quorum import quorum
+from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
+from orch_raft.core.progress import Progress, quorum
 from orch_raft.core.ready import ConfirmedRead
 from orch_raft.engine import Role
 from orch_raft.membership import Membership, SnapshotMeta
@@ -67,28 +66,46 @@ class MemberState:
 
     config: CoreConfig
     log: RaftLog
+    #: The effective membership, including all changes in the log.
     membership: Membership
+    #: The membership as of the applied index, which is final.
     applied_membership: Membership
     rng: random.Random
+    #: `currentTerm` in figure 2 of the Raft paper. Persisted before any message that depends on it is sent.
     term: int
+    #: `votedFor` in figure 2, persisted like `term`.
     vote: int
     role: Role = Role.FOLLOWER
-    leader_id: int = NOBODY
+    leader_id: int = NO_MEMBER
+    #: Ticks since the member started.
     now: int = 0
+    #: Ticks since a leader's message, a granted vote or a campaign last reset the election timer.
     election_elapsed: int = 0
+    #: The current randomised election timeout in ticks.
     election_timeout: int = 0
+    #: Ticks since this leader last sent heartbeats.
     heartbeat_elapsed: int = 0
+    #: Responses in the current campaign, by member.
     votes: dict[int, bool] = field(default_factory=dict)
+    #: Whether a leadership transfer triggered the current campaign.
     transferred: bool = False
+    #: On the leader, the progress of every member including itself.
     peers: dict[int, Progress] = field(default_factory=dict)
-    transfer_target: int = NOBODY
+    #: Target of the leadership transfer in progress.
+    transfer_target: int = NO_MEMBER
+    #: Ticks since the transfer started.
     transfer_elapsed: int = 0
+    #: Index of the snapshot that the driver is installing, or 0.
     installing: int = 0
+    #: Whether this member was permanently removed.
     removed: bool = False
+    #: Whether the leader may have something new to send.
     replication_due: bool = False
     reads: ReadQueue = field(default_factory=ReadQueue)
     outbox: Outbox = field(default_factory=Outbox)
+    #: IDs of the voters in `membership`.
     voter_ids: frozenset[int] = frozenset()
+    #: Log indexes of the changes in `membership` that are not in `applied_membership` yet.
     known_changes: list[int] = field(default_factory=list)
 
     @property
@@ -97,7 +114,7 @@ class MemberState:
         return self.config.raft_id
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member is the leader."""
         return self.role is Role.LEADER
 
@@ -107,7 +124,7 @@ class MemberState:
         return quorum(len(self.voter_ids))
 
     @property
-    def may_be_needed(self) -> bool:
+    def is_electable(self) -> bool:
         """Whether this member is a voter in either the effective or the applied membership.
 
         Until its removal or demotion is committed, it may hold the only copy of that entry and be the only member that
@@ -146,7 +163,7 @@ class MemberState:
         else:
             self.send(
                 Message(
-                    MessageKind.READ_INDEX_ANSWER,
+                    MessageKind.READ_INDEX_RESPONSE,
                     self.raft_id,
                     request.reader_id,
                     self.term,

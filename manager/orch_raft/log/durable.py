@@ -21,15 +21,15 @@ from orch_raft.log.files import Files
 from orch_raft.log.keys import Keyring
 from orch_raft.log.records import Entry, HardState, ReceivedMark, WriteBatch, encoded_bytes
 from orch_raft.log.segment import (
-    ASIDE_SUFFIX,
     HEADER_BYTES,
+    TEMP_SUFFIX,
     SegmentContents,
     SegmentWriter,
     read_segment,
     segment_name,
     segment_number,
 )
-from orch_raft.log.snapshots import FOUNDING_INDEX
+from orch_raft.log.snapshots import BOOTSTRAP_INDEX
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class RecoveredLog:
 
 
 @dataclass(slots=True)
-class _Kept:
+class _SegmentInfo:
     """Metadata of a segment on disk."""
 
     path: Path
@@ -69,34 +69,29 @@ class DurableLog:
     """The write-ahead log in one directory."""
 
     def __init__(
-        self, files: Files, folder: Path, keyring: Keyring, options: EngineOptions, observer: Observer | None = None
+        self, files: Files, directory: Path, keyring: Keyring, options: EngineOptions, observer: Observer | None = None
     ) -> None:
         self._files = files
-        self._folder = folder
+        self._directory = directory
         self._keyring = keyring
         self._options = options
         self._observer = observer or Observer()
         self._hard_state = HardState()
-        self._kept: list[_Kept] = []
+        self._segments: list[_SegmentInfo] = []
         self._writer: SegmentWriter | None = None
         self._next_number = 1
         self._next_sequence = 1
         self._failed: DurabilityLost | None = None
 
     @property
-    def segment_count(self) -> int:
-        """Segments on disk."""
-        return len(self._kept)
-
-    @property
     def last_index(self) -> int:
         """An upper bound on the entry indexes in the segments."""
-        return max((kept.last_index for kept in self._kept), default=0)
+        return max((info.last_index for info in self._segments), default=0)
 
     @property
     def key_ids(self) -> frozenset[bytes]:
         """The IDs of the data keys that the segments use."""
-        return frozenset(kept.key_id for kept in self._kept)
+        return frozenset(info.key_id for info in self._segments)
 
     def read(self) -> LogContents:
         """Reads all segments and checks that none is missing, without modifying them.
@@ -107,13 +102,13 @@ class DurableLog:
             DurabilityLost: A disk operation failed.
         """
         try:
-            names = self._files.list(self._folder)
+            names = self._files.list(self._directory)
             numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
             segments = tuple(
-                read_segment(self._files, self._folder / segment_name(number), self._keyring) for number in numbers
+                read_segment(self._files, self._directory / segment_name(number), self._keyring) for number in numbers
             )
         except OSError as error:
-            raise DurabilityLost(f"read the log in {self._folder}", error) from error
+            raise DurabilityLost(f"read the log in {self._directory}", error) from error
         self._check_chain(segments)
         marks = [batch.received for segment in segments for batch in segment.batches if batch.received is not None]
         return LogContents(tuple(names), segments, marks[-1] if marks else None)
@@ -131,13 +126,13 @@ class DurableLog:
             DurabilityLost: A disk operation failed.
         """
         contents = contents or self.read()
-        if not contents.segments and snapshot_index > FOUNDING_INDEX:
-            raise LogCorrupt(self._folder, 0, f"there is a snapshot at index {snapshot_index}, but no segment")
-        entries = self._collect(contents.segments, snapshot_index)
+        if not contents.segments and snapshot_index > BOOTSTRAP_INDEX:
+            raise LogCorrupt(self._directory, 0, f"there is a snapshot at index {snapshot_index}, but no segment")
+        entries = self._replay(contents.segments, snapshot_index)
         try:
             self._repair(contents.segments, contents.names)
         except OSError as error:
-            raise DurabilityLost(f"repair the log in {self._folder}", error) from error
+            raise DurabilityLost(f"repair the log in {self._directory}", error) from error
         return RecoveredLog(self._hard_state, entries, contents.received)
 
     def append(
@@ -186,14 +181,14 @@ class DurableLog:
             assert self._writer is not None
             size_bytes = self._writer.append(batch)
         except OSError as error:
-            self._failed = DurabilityLost(f"write to the log in {self._folder}", error)
+            self._failed = DurabilityLost(f"write to the log in {self._directory}", error)
             raise self._failed from error
         if batch.received is not None:
-            for kept in self._kept:
-                kept.last_index = 0
-            self._kept[-1].last_index = batch.received.index
+            for info in self._segments:
+                info.last_index = 0
+            self._segments[-1].last_index = batch.received.index
         if batch.entries:
-            self._kept[-1].last_index = max(self._kept[-1].last_index, batch.entries[-1].index)
+            self._segments[-1].last_index = max(self._segments[-1].last_index, batch.entries[-1].index)
         self._observer.synced(time.monotonic() - started_s, len(batch.entries), size_bytes)
 
     def change_key(self, keyring: Keyring) -> None:
@@ -208,7 +203,7 @@ class DurableLog:
         try:
             self._roll()
         except OSError as error:
-            self._failed = DurabilityLost(f"write to the log in {self._folder}", error)
+            self._failed = DurabilityLost(f"write to the log in {self._directory}", error)
             raise self._failed from error
         self._write(WriteBatch(self._hard_state, ()))
 
@@ -221,13 +216,13 @@ class DurableLog:
         if self._failed is not None:
             raise self._failed
         try:
-            while len(self._kept) > 1 and self._kept[0].last_index <= through_index:
-                self._files.remove(self._kept[0].path)
+            while len(self._segments) > 1 and self._segments[0].last_index <= through_index:
+                self._files.remove(self._segments[0].path)
                 # Sync after each removal so that a power loss cannot leave a gap.
-                self._files.sync_folder(self._folder)
-                del self._kept[0]
+                self._files.sync_directory(self._directory)
+                del self._segments[0]
         except OSError as error:
-            self._failed = DurabilityLost(f"remove old segments in {self._folder}", error)
+            self._failed = DurabilityLost(f"remove old segments in {self._directory}", error)
             raise self._failed from error
 
     def close(self) -> None:
@@ -242,15 +237,15 @@ class DurableLog:
             self._writer.finish()
         self._writer = SegmentWriter(
             self._files,
-            self._folder,
+            self._directory,
             self._keyring,
             number=self._next_number,
             sequence=self._next_sequence,
             size_bytes=self._options.segment_bytes,
         )
-        self._kept.append(_Kept(self._writer.path, self._next_number, self._keyring.current_id, 0))
+        self._segments.append(_SegmentInfo(self._writer.path, self._next_number, self._keyring.current_id, 0))
         self._next_number += 1
-        self._observer.log_rolled(len(self._kept))
+        self._observer.log_rolled(len(self._segments))
 
     def _check_chain(self, segments: Sequence[SegmentContents]) -> None:
         """Raises `LogCorrupt` if a segment is missing or any but the last is truncated."""
@@ -264,7 +259,7 @@ class DurableLog:
                 lost = later.first_sequence - earlier.next_sequence
                 raise LogCorrupt(earlier.path, earlier.end_offset, f"the last {lost} records are missing")
 
-    def _collect(self, segments: Sequence[SegmentContents], snapshot_index: int) -> tuple[Entry, ...]:
+    def _replay(self, segments: Sequence[SegmentContents], snapshot_index: int) -> tuple[Entry, ...]:
         """Replays the batches to restore the hard state, and returns the surviving entries."""
         entries: list[Entry] = []
         for segment in segments:
@@ -274,12 +269,12 @@ class DurableLog:
                 if batch.received is not None:
                     entries.clear()
                     last_index = batch.received.index
-                    for kept in self._kept:
-                        kept.last_index = 0
+                    for info in self._segments:
+                        info.last_index = 0
                 for entry in batch.entries:
-                    _place(entries, entry, segment)
+                    _replay_entry(entries, entry, segment)
                     last_index = max(last_index, entry.index)
-            self._kept.append(_Kept(segment.path, segment.number, segment.key_id, last_index))
+            self._segments.append(_SegmentInfo(segment.path, segment.number, segment.key_id, last_index))
         if entries and entries[0].index > snapshot_index + 1:
             raise LogCorrupt(
                 segments[0].path,
@@ -293,8 +288,8 @@ class DurableLog:
     def _repair(self, segments: Sequence[SegmentContents], names: Sequence[str]) -> None:
         """Truncates a torn tail and removes temporary files and an empty last segment."""
         for name in names:
-            if name.endswith(ASIDE_SUFFIX):
-                self._files.remove(self._folder / name)
+            if name.endswith(TEMP_SUFFIX):
+                self._files.remove(self._directory / name)
         if not segments:
             return
         last = segments[-1]
@@ -302,8 +297,8 @@ class DurableLog:
         self._next_sequence = last.next_sequence
         if not last.batches:
             self._files.remove(last.path)
-            self._files.sync_folder(self._folder)
-            self._kept.pop()
+            self._files.sync_directory(self._directory)
+            self._segments.pop()
             self._next_number = last.number
         elif last.size_bytes > last.end_offset:
             # Truncate and sync now: once another segment follows, a torn tail looks like corruption.
@@ -315,7 +310,7 @@ class DurableLog:
                 file.close()
 
 
-def _place(entries: list[Entry], entry: Entry, segment: SegmentContents) -> None:
+def _replay_entry(entries: list[Entry], entry: Entry, segment: SegmentContents) -> None:
     """Appends an entry during replay, replacing any entries at or after its index."""
     if entries and entry.index <= entries[-1].index:
         del entries[max(0, entry.index - entries[0].index) :]

@@ -9,7 +9,7 @@ import stat
 from pathlib import Path
 from typing import Protocol
 
-_FOLDER_MODE = 0o700
+_DIRECTORY_MODE = 0o700
 _FILE_MODE = 0o600
 
 
@@ -33,7 +33,7 @@ class WritableFile(Protocol):
         ...
 
 
-class FolderLock(Protocol):
+class DirectoryLock(Protocol):
     """An exclusive lock on a state directory."""
 
     def release(self) -> None:
@@ -44,7 +44,7 @@ class FolderLock(Protocol):
 class Files(Protocol):
     """The file operations that the log needs. All raise OSError on failure."""
 
-    def lock(self, path: Path) -> FolderLock | None:
+    def lock(self, path: Path) -> DirectoryLock | None:
         """Locks a file, creating it if necessary. Returns None if another process holds the lock."""
         ...
 
@@ -52,11 +52,11 @@ class Files(Protocol):
         """Returns the permission bits of a file."""
         ...
 
-    def make_folder(self, path: Path) -> None:
+    def create_directory(self, path: Path) -> None:
         """Creates an owner-only directory if it is missing, and syncs its parent."""
         ...
 
-    def list(self, folder: Path) -> list[str]:
+    def list(self, directory: Path) -> list[str]:
         """Returns the sorted names in a directory."""
         ...
 
@@ -80,7 +80,7 @@ class Files(Protocol):
         """Removes a file."""
         ...
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_directory(self, directory: Path) -> None:
         """Flushes a directory's entries to stable storage."""
         ...
 
@@ -125,7 +125,7 @@ class _FlockLock:
 class OsFiles:
     """The real file system."""
 
-    def lock(self, path: Path) -> FolderLock | None:
+    def lock(self, path: Path) -> DirectoryLock | None:
         """Locks a file with flock(2). Returns None if it is already locked."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE)
         try:
@@ -139,16 +139,16 @@ class OsFiles:
         """Returns the permission bits of a file."""
         return stat.S_IMODE(path.stat().st_mode)
 
-    def make_folder(self, path: Path) -> None:
+    def create_directory(self, path: Path) -> None:
         """Creates an owner-only directory if it is missing, and syncs its parent."""
         if path.is_dir():
             return
-        path.mkdir(mode=_FOLDER_MODE, parents=True, exist_ok=True)
-        self.sync_folder(path.parent)
+        path.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
+        self.sync_directory(path.parent)
 
-    def list(self, folder: Path) -> list[str]:
+    def list(self, directory: Path) -> list[str]:
         """Returns the sorted names in a directory."""
-        return sorted(path.name for path in folder.iterdir())
+        return sorted(path.name for path in directory.iterdir())
 
     def read(self, path: Path, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
         """Reads all or part of a file."""
@@ -180,9 +180,9 @@ class OsFiles:
         """Removes a file."""
         path.unlink()
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_directory(self, directory: Path) -> None:
         """Calls fsync(2) on a directory."""
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
         finally:

@@ -39,7 +39,7 @@ class Fault(Enum):
     #: The write was interrupted and never acknowledged.
     TORN = "torn"
     #: The frame was written completely but has changed since.
-    DAMAGED = "damaged"
+    CORRUPT = "damaged"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +54,10 @@ class Frame:
 
 @dataclass(frozen=True, slots=True)
 class NoFrame:
-    """A missing or invalid frame. `why` completes the sentence 'the record ...'."""
+    """A missing or invalid frame. `reason` completes the sentence 'the record ...'."""
 
     fault: Fault
-    why: str
+    reason: str
 
 
 class FrameCodec:
@@ -97,14 +97,14 @@ class FrameCodec:
         if crc32(rest) != _HEADER.unpack_from(segment, offset)[2] or len(rest) != end - offset - HEADER_BYTES:
             if _was_torn(segment, offset, end):
                 return NoFrame(Fault.TORN, "is incomplete")
-            return NoFrame(Fault.DAMAGED, "does not match its checksum")
+            return NoFrame(Fault.CORRUPT, "does not match its checksum")
         try:
             plain = self._cipher.decrypt(_NONCE.pack(offset), rest[:body_bytes], _SEQUENCE.pack(sequence))
         except InvalidTag:
-            return NoFrame(Fault.DAMAGED, f"is not record {sequence} of this log, or was tampered with")
+            return NoFrame(Fault.CORRUPT, f"is not record {sequence} of this log, or was tampered with")
         return Frame(plain, end)
 
-    def find_good_after(self, segment: bytes, offset: int) -> int | None:
+    def find_valid_after(self, segment: bytes, offset: int) -> int | None:
         """Returns the offset of the next frame with valid checksums, if any."""
         at = segment.find(_MAGIC, offset + 1)
         while at >= 0:
@@ -150,7 +150,7 @@ def _no_header(segment: bytes, written_end: int, offset: int) -> NoFrame:
         return NoFrame(Fault.TORN, "has a truncated header")
     if segment[offset : offset + HEADER_BYTES] == bytes(HEADER_BYTES):
         return NoFrame(Fault.TORN, "has data but no header")
-    return NoFrame(Fault.DAMAGED, "has a header that does not match its checksum")
+    return NoFrame(Fault.CORRUPT, "has a header that does not match its checksum")
 
 
 def _was_torn(segment: bytes, offset: int, end: int) -> bool:

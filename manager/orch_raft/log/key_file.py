@@ -41,17 +41,17 @@ def write_key_file(files: Files, path: Path, keyring: Keyring, unlock_key: bytes
         OSError: A disk operation failed. Either the old or the new file is in place.
     """
     text = keyring.format() if unlock_key is None else _seal(keyring, unlock_key)
-    aside = path.with_suffix(".tmp")
-    if aside.name in files.list(path.parent):
-        files.remove(aside)
-    file = files.create(aside)
+    temp_path = path.with_suffix(".tmp")
+    if temp_path.name in files.list(path.parent):
+        files.remove(temp_path)
+    file = files.create(temp_path)
     try:
         file.write(0, text.encode())
         file.sync_data()
     finally:
         file.close()
-    files.rename(aside, path)
-    files.sync_folder(path.parent)
+    files.rename(temp_path, path)
+    files.sync_directory(path.parent)
 
 
 def is_sealed(files: Files, path: Path) -> bool:

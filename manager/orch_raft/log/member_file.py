@@ -17,7 +17,7 @@ class MemberPhase(Enum):
     """The initialisation phase of a state directory."""
 
     #: A bootstrap is in progress. It can be repeated as long as there is no snapshot.
-    FOUNDING = "founding"
+    BOOTSTRAPPING = "founding"
     #: The member is waiting for its first snapshot from the leader.
     JOINING = "joining"
     #: The member has had a snapshot. A missing snapshot now means corruption.
@@ -29,22 +29,22 @@ class MemberFile:
     """The contents of the member file."""
 
     raft_id: int
-    stage: MemberPhase
+    phase: MemberPhase
 
     def write(self, files: Files, path: Path) -> None:
         """Replaces the file atomically and durably. Raises OSError on failure."""
-        body = f"{self.raft_id:x} {self.stage.value}"
-        aside = path.with_suffix(".tmp")
-        if aside.name in files.list(path.parent):
-            files.remove(aside)
-        file = files.create(aside)
+        body = f"{self.raft_id:x} {self.phase.value}"
+        temp_path = path.with_suffix(".tmp")
+        if temp_path.name in files.list(path.parent):
+            files.remove(temp_path)
+        file = files.create(temp_path)
         try:
             file.write(0, f"{body} {crc32(body.encode()):08x}\n".encode())
             file.sync_data()
         finally:
             file.close()
-        files.rename(aside, path)
-        files.sync_folder(path.parent)
+        files.rename(temp_path, path)
+        files.sync_directory(path.parent)
 
     @classmethod
     def read(cls, files: Files, path: Path) -> "MemberFile | None":
@@ -59,9 +59,9 @@ class MemberFile:
         except FileNotFoundError:
             return None
         try:
-            raft_id, stage, checksum = raw.decode().split()
-            if int(checksum, 16) != crc32(f"{raft_id} {stage}".encode()):
+            raft_id, phase, checksum = raw.decode().split()
+            if int(checksum, 16) != crc32(f"{raft_id} {phase}".encode()):
                 raise MemberFileCorrupt(path)
-            return cls(int(raft_id, 16), MemberPhase(stage))
+            return cls(int(raft_id, 16), MemberPhase(phase))
         except ValueError:
             raise MemberFileCorrupt(path) from None

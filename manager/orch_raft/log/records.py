@@ -22,7 +22,7 @@ class EntryKind(IntEnum):
     COMMAND = 1
     MEMBERSHIP = 2
     #: The no-op that a new leader appends to commit entries from earlier terms (Raft paper, section 8).
-    NEW_TERM = 3
+    NO_OP = 3
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ _VERSION = 1
 _PURPOSE = b"orch raft log segment"
 _SUFFIX = ".log"
 #: Suffix of a file that has not been renamed into place yet.
-ASIDE_SUFFIX = ".tmp"
+TEMP_SUFFIX = ".tmp"
 
 assert HEADER_BYTES % 16 == 0
 
@@ -98,10 +98,10 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
         except BatchFormatError as error:
             raise LogCorrupt(path, offset, f"the record is authentic but cannot be decoded: {error}") from error
         offset = found.end_offset
-    if found.fault is Fault.DAMAGED:
-        raise LogCorrupt(path, offset, f"the record {found.why}")
-    if found.fault is Fault.TORN and (later := codec.find_good_after(raw, offset)) is not None:
-        raise LogCorrupt(path, offset, f"the record {found.why}, but a valid one follows at byte {later}")
+    if found.fault is Fault.CORRUPT:
+        raise LogCorrupt(path, offset, f"the record {found.reason}")
+    if found.fault is Fault.TORN and (later := codec.find_valid_after(raw, offset)) is not None:
+        raise LogCorrupt(path, offset, f"the record {found.reason}, but a valid one follows at byte {later}")
     torn = found.fault is Fault.TORN
     return SegmentContents(
         path, header.number, header.key_id, header.first_sequence, tuple(batches), offset, len(raw), torn
@@ -125,21 +125,21 @@ class SegmentWriter:
     """Appends frames to a new segment. The writer must not be used after it raises OSError."""
 
     def __init__(
-        self, files: Files, folder: Path, keyring: Keyring, *, number: int, sequence: int, size_bytes: int
+        self, files: Files, directory: Path, keyring: Keyring, *, number: int, sequence: int, size_bytes: int
     ) -> None:
         self.number = number
-        self.path = folder / segment_name(number)
+        self.path = directory / segment_name(number)
         self.sequence = sequence
         self._size_bytes = size_bytes
         header = _Header(keyring.current_id, new_salt(), number, sequence)
         self._codec = FrameCodec(keyring.cipher(header.key_id, header.salt, _PURPOSE, self.path), header.salt)
         self._offset = HEADER_BYTES
-        aside = self.path.with_suffix(ASIDE_SUFFIX)
-        self._file: WritableFile = files.create(aside, size_bytes)
+        temp_path = self.path.with_suffix(TEMP_SUFFIX)
+        self._file: WritableFile = files.create(temp_path, size_bytes)
         self._file.write(0, header.pack())
         self._file.sync_data()
-        files.rename(aside, self.path)
-        files.sync_folder(folder)
+        files.rename(temp_path, self.path)
+        files.sync_directory(directory)
 
     def has_room(self, plain_bytes: int) -> bool:
         """Returns whether a batch of `plain_bytes` fits."""

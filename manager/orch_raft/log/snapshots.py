@@ -43,8 +43,8 @@ _NONCE = struct.Struct(">4xQ")
 _CONTEXT = struct.Struct(">QQQB")
 _SUFFIX = ".snap"
 #: Index of the bootstrap snapshot. Log entries start after it.
-FOUNDING_INDEX = 1
-_ASIDE_SUFFIX = ".tmp"
+BOOTSTRAP_INDEX = 1
+_TEMP_SUFFIX = ".tmp"
 _RECEIVED_SUFFIX = ".received"
 #: Limits the allocation that a corrupt length can cause.
 _MAX_CHUNK_BYTES = 64 * 1024 * 1024
@@ -77,11 +77,11 @@ class _ChunkWriter(io.RawIOBase):
     def write(self, data: bytes) -> int:  # type: ignore[override]  # the base class takes any buffer
         self._pending += data
         while len(self._pending) > self._chunk_bytes:
-            self.put(bytes(self._pending[: self._chunk_bytes]), last=False)
+            self.write_chunk(bytes(self._pending[: self._chunk_bytes]), last=False)
             del self._pending[: self._chunk_bytes]
         return len(data)
 
-    def put(self, plain: bytes, *, last: bool) -> None:
+    def write_chunk(self, plain: bytes, *, last: bool) -> None:
         """Writes one chunk."""
         context = _context(self._meta.index, self._meta.term, self._number, last=last)
         sealed = self._cipher.encrypt(_NONCE.pack(self._number), plain, context)
@@ -92,7 +92,7 @@ class _ChunkWriter(io.RawIOBase):
 
     def finish(self) -> None:
         """Writes the last chunk, which may be empty."""
-        self.put(bytes(self._pending), last=True)
+        self.write_chunk(bytes(self._pending), last=True)
         self._pending.clear()
 
 
@@ -116,13 +116,13 @@ class _ChunkReader(io.RawIOBase):
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]  # the base class takes any buffer
         while not self._ready and not self._ended:
-            self._ready = memoryview(self.take())
+            self._ready = memoryview(self.read_chunk())
         count = min(len(buffer), len(self._ready))
         buffer[:count] = self._ready[:count]
         self._ready = self._ready[count:]
         return count
 
-    def take(self) -> bytes:
+    def read_chunk(self) -> bytes:
         """Reads and decrypts the next chunk."""
         head = self._files.read(self._path, self._offset, _CHUNK.size)
         if len(head) < _CHUNK.size:
@@ -150,12 +150,12 @@ class SnapshotReceiver:
         self.meta = meta
         self._files = files
         self._path = path.with_suffix(_RECEIVED_SUFFIX)
-        self._aside = path.with_suffix(_RECEIVED_SUFFIX + _ASIDE_SUFFIX)
-        for leftover in (self._aside, self._path):
+        self._temp_path = path.with_suffix(_RECEIVED_SUFFIX + _TEMP_SUFFIX)
+        for leftover in (self._temp_path, self._path):
             if leftover.name in files.list(path.parent):
                 files.remove(leftover)
-        self._file = files.create(self._aside)
-        self._chunks = _begin(self._file, path, keyring, meta, chunk_bytes)
+        self._file = files.create(self._temp_path)
+        self._chunks = _write_header(self._file, path, keyring, meta, chunk_bytes)
 
     def write(self, data: bytes) -> None:
         """Appends state data. Raises OSError on failure."""
@@ -166,26 +166,26 @@ class SnapshotReceiver:
         self._chunks.finish()
         self._file.sync_data()
         self._file.close()
-        self._files.rename(self._aside, self._path)
-        self._files.sync_folder(self._path.parent)
+        self._files.rename(self._temp_path, self._path)
+        self._files.sync_directory(self._path.parent)
         return self._chunks.offset
 
     def abandon(self) -> None:
         """Discards an incomplete snapshot. If removal fails, the next start cleans it up."""
         self._file.close()
         with suppress(OSError):
-            self._files.remove(self._aside)
+            self._files.remove(self._temp_path)
 
 
-class SnapshotFolder:
+class SnapshotStore:
     """The snapshots in one directory. `save`, `pinned` and `install` may run concurrently."""
 
-    def __init__(self, files: Files, folder: Path, keyring: Keyring, chunk_bytes: int) -> None:
+    def __init__(self, files: Files, directory: Path, keyring: Keyring, chunk_bytes: int) -> None:
         self._files = files
-        self._folder = folder
+        self._directory = directory
         self._keyring = keyring
         self._chunk_bytes = chunk_bytes
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._pins: Counter[str] = Counter()
 
     def is_empty(self) -> bool:
@@ -198,7 +198,7 @@ class SnapshotFolder:
 
     def key_ids(self) -> frozenset[bytes]:
         """Returns the IDs of the data keys that the snapshots use. Raises OSError on failure."""
-        return frozenset(_Header.read(self._files, self._folder / name).key_id for name in self._names())
+        return frozenset(_Header.read(self._files, self._directory / name).key_id for name in self._names())
 
     def save(self, meta: SnapshotMeta, write_state: SnapshotWriter) -> int:
         """Writes a snapshot durably, removes the older ones and returns its size in bytes.
@@ -206,14 +206,14 @@ class SnapshotFolder:
         Raises:
             DurabilityLost: A disk operation failed.
         """
-        path = self._folder / _name(meta.term, meta.index)
-        aside = path.with_suffix(_ASIDE_SUFFIX)
+        path = self._directory / _name(meta.term, meta.index)
+        temp_path = path.with_suffix(_TEMP_SUFFIX)
         try:
-            if aside.name in self._files.list(self._folder):
-                self._files.remove(aside)
-            size_bytes = self._write(aside, path, meta, write_state)
-            self._files.rename(aside, path)
-            self._files.sync_folder(self._folder)
+            if temp_path.name in self._files.list(self._directory):
+                self._files.remove(temp_path)
+            size_bytes = self._write(temp_path, path, meta, write_state)
+            self._files.rename(temp_path, path)
+            self._files.sync_directory(self._directory)
             self._remove_before(path.name)
         except OSError as error:
             raise DurabilityLost(f"write the snapshot {path}", error) from error
@@ -225,13 +225,13 @@ class SnapshotFolder:
         Raises:
             OSError: A disk operation failed.
         """
-        path = self._folder / _name(meta.term, meta.index)
+        path = self._directory / _name(meta.term, meta.index)
         return SnapshotReceiver(self._files, path, self._keyring, meta, self._chunk_bytes)
 
     def has_received(self, index: int, term: int) -> bool:
         """Returns whether a received snapshot is staged and complete."""
         name = _name(term, index)
-        return Path(name).with_suffix(_RECEIVED_SUFFIX).name in self._files.list(self._folder)
+        return Path(name).with_suffix(_RECEIVED_SUFFIX).name in self._files.list(self._directory)
 
     def install(self, index: int, term: int) -> None:
         """Renames a staged snapshot into place and removes the older ones. Its mark must already be in the log.
@@ -239,10 +239,10 @@ class SnapshotFolder:
         Raises:
             DurabilityLost: A disk operation failed.
         """
-        path = self._folder / _name(term, index)
+        path = self._directory / _name(term, index)
         try:
             self._files.rename(path.with_suffix(_RECEIVED_SUFFIX), path)
-            self._files.sync_folder(self._folder)
+            self._files.sync_directory(self._directory)
             self._remove_before(path.name)
         except OSError as error:
             raise DurabilityLost(f"install the snapshot {path}", error) from error
@@ -250,12 +250,12 @@ class SnapshotFolder:
     def discard_received(self, index: int, term: int) -> None:
         """Removes a staged snapshot. Raises OSError on failure."""
         if self.has_received(index, term):
-            self._files.remove((self._folder / _name(term, index)).with_suffix(_RECEIVED_SUFFIX))
+            self._files.remove((self._directory / _name(term, index)).with_suffix(_RECEIVED_SUFFIX))
 
     @staticmethod
     def has_state(meta: SnapshotMeta) -> bool:
         """Returns whether a snapshot contains state. The bootstrap snapshot only has a membership."""
-        return meta.index > FOUNDING_INDEX
+        return meta.index > BOOTSTRAP_INDEX
 
     def open_latest(self) -> tuple[SnapshotMeta, BinaryIO]:
         """Returns the metadata and state stream of the latest snapshot, which must exist.
@@ -270,50 +270,50 @@ class SnapshotFolder:
     @contextmanager
     def pinned(self) -> Iterator[tuple[SnapshotMeta, BinaryIO]]:
         """Opens the latest snapshot like `open_latest` and protects it from removal until the context exits."""
-        with self._guard:
+        with self._lock:
             name = self._names()[-1]
             self._pins[name] += 1
         try:
             yield self._open(name)
         finally:
-            with self._guard:
+            with self._lock:
                 self._pins[name] -= 1
 
     def remove_leftovers(self) -> None:
         """Removes temporary and staged files and all but the latest snapshot."""
-        for name in self._files.list(self._folder):
-            if name.endswith((_ASIDE_SUFFIX, _RECEIVED_SUFFIX)):
-                self._files.remove(self._folder / name)
+        for name in self._files.list(self._directory):
+            if name.endswith((_TEMP_SUFFIX, _RECEIVED_SUFFIX)):
+                self._files.remove(self._directory / name)
         for name in self._names()[:-1]:
-            self._files.remove(self._folder / name)
+            self._files.remove(self._directory / name)
 
     def _names(self) -> list[str]:
-        return [name for name in self._files.list(self._folder) if name.endswith(_SUFFIX)]
+        return [name for name in self._files.list(self._directory) if name.endswith(_SUFFIX)]
 
     def _remove_before(self, newest: str) -> None:
-        with self._guard:
+        with self._lock:
             for name in self._names():
                 if name < newest and not self._pins[name]:
-                    self._files.remove(self._folder / name)
+                    self._files.remove(self._directory / name)
 
     def _open(self, name: str) -> tuple[SnapshotMeta, BinaryIO]:
-        path = self._folder / name
+        path = self._directory / name
         header = _Header.read(self._files, path)
         if name != _name(header.term, header.index):
             raise SnapshotCorrupt(path, 0, "its header does not match its file name")
         cipher = self._keyring.cipher(header.key_id, header.salt, _PURPOSE, path)
         reader = _ChunkReader(self._files, path, cipher, header.index, header.term)
         try:
-            membership = Membership.from_bytes(reader.take())
+            membership = Membership.from_bytes(reader.read_chunk())
         except ValueError as error:
             raise SnapshotCorrupt(path, _HEADER_BYTES, str(error)) from error
         meta = SnapshotMeta(header.index, header.term, membership)
         return meta, cast("BinaryIO", io.BufferedReader(reader, self._chunk_bytes))
 
-    def _write(self, aside: Path, path: Path, meta: SnapshotMeta, write_state: SnapshotWriter) -> int:
-        file = self._files.create(aside)
+    def _write(self, temp_path: Path, path: Path, meta: SnapshotMeta, write_state: SnapshotWriter) -> int:
+        file = self._files.create(temp_path)
         try:
-            chunks = _begin(file, path, self._keyring, meta, self._chunk_bytes)
+            chunks = _write_header(file, path, self._keyring, meta, self._chunk_bytes)
             write_state(cast("BinaryIO", chunks))
             chunks.finish()
             file.sync_data()
@@ -343,7 +343,9 @@ class _Header:
         return cls(key_id, salt, index, term)
 
 
-def _begin(file: WritableFile, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int) -> _ChunkWriter:
+def _write_header(
+    file: WritableFile, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int
+) -> _ChunkWriter:
     """Writes the header and the membership, and returns the stream for the state."""
     membership = meta.membership.to_bytes()
     salt = new_salt()
@@ -352,5 +354,5 @@ def _begin(file: WritableFile, path: Path, keyring: Keyring, meta: SnapshotMeta,
     file.write(0, header + crc32(header).to_bytes(4, "big"))
     cipher = keyring.cipher(key_id, salt, _PURPOSE, path)
     chunks = _ChunkWriter(file, cipher, meta, _HEADER_BYTES, chunk_bytes)
-    chunks.put(membership, last=False)
+    chunks.write_chunk(membership, last=False)
     return chunks

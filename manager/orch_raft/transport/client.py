@@ -16,14 +16,12 @@ from orch_raft.engine import Member
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 from orch_raft.transport.peer import Peer
 from orch_raft.transport.wire import Encoder, encode_meta
-from orch_rpc.certificates import MANAGER_SERVER_NAME
-from orch_rpc.identity import IdentitySource
 
 _log = logs.get("raft")
 #: Opens a channel to `host:port`, which the transport later closes. May raise OrchError.
 ChannelFactory = Callable[[str], grpc.aio.Channel]
 #: How long the stream to a removed member stays open, so that it can be notified of its removal.
-_FAREWELL_S = 5.0
+_REMOVAL_GRACE_S = 5.0
 _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000
 
 #: Options for channels between managers. They detect a frozen or partitioned peer and reconnect within seconds, and
@@ -41,23 +39,6 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_send_message_length", defaults.MESSAGE_BYTES),
     ("grpc.max_receive_message_length", defaults.MESSAGE_BYTES),
 )
-
-
-def mutual_channels(source: IdentitySource) -> ChannelFactory:
-    """Makes mutually authenticated channels to managers, each with the identity of the moment.
-
-    Raises (what is returned does):
-        OrchError: there is no identity, or it has expired.
-    """
-
-    def open_channel(address: str) -> grpc.aio.Channel:
-        identity = source.current()
-        identity.check_valid()
-        credentials = grpc.ssl_channel_credentials(identity.roots_pem, identity.key_pem, identity.certificate_pem)
-        options = [*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", MANAGER_SERVER_NAME)]
-        return grpc.aio.secure_channel(address, credentials, options=options)
-
-    return open_channel
 
 
 class GrpcTransport:
@@ -78,10 +59,10 @@ class GrpcTransport:
         self._members: dict[int, Member] = {}
         #: Addresses that senders announced. They take precedence over the membership: a joiner has no membership
         #: yet, and recording a member's new address may need that member's vote.
-        self._heard_addresses: dict[int, str] = {}
+        self._advertised_addresses: dict[int, str] = {}
         self._snapshots: dict[int, asyncio.Task[None]] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._farewells: dict[int, asyncio.TimerHandle] = {}
+        self._removal_timers: dict[int, asyncio.TimerHandle] = {}
         self._closed = False
 
     def start(self, raft_id: int, receiver: Receiver) -> None:
@@ -94,44 +75,44 @@ class GrpcTransport:
         loop = asyncio.get_running_loop()
         for raft_id, recorded in members.items():
             if raft_id in self._members and self._members[raft_id].address != recorded.address:
-                self._heard_addresses.pop(raft_id, None)
+                self._advertised_addresses.pop(raft_id, None)
         self._members = dict(members)
         for raft_id, peer in list(self._peers.items()):
             member = members.get(raft_id)
-            if member is None and members and raft_id not in self._farewells:
-                self._farewells[raft_id] = loop.call_later(_FAREWELL_S, self._forget, raft_id)
+            if member is None and members and raft_id not in self._removal_timers:
+                self._removal_timers[raft_id] = loop.call_later(_REMOVAL_GRACE_S, self._disconnect, raft_id)
             elif member is not None and member.address and self._address_of(raft_id) != peer.address:
-                self._forget(raft_id)
+                self._disconnect(raft_id)
 
     def send(self, messages: Sequence[Message]) -> None:
         """Queues messages and reports the peers for which that fails as unreachable."""
         for message in messages:
             peer = self._peers.get(message.to) or self._connect(message.to)
             if peer is None or not peer.send(message):
-                self._tell_unreachable(message.to)
+                self._report_unreachable(message.to)
 
     def send_snapshot(self, message: Message, open_snapshot: SnapshotOpener) -> None:
         """Sends the latest snapshot in the background, at most one per peer at a time."""
         raft_id = message.to
         peer = self._peers.get(raft_id) or self._connect(raft_id)
         if peer is None or raft_id in self._snapshots:
-            self._tell_snapshot(raft_id, ok=False)
+            self._report_snapshot(raft_id, ok=False)
             return
         task = asyncio.get_running_loop().create_task(self._send_snapshot(peer, message, open_snapshot))
         self._snapshots[raft_id] = task
 
-    def heard_from(self, raft_id: int, address: str) -> None:
+    def record_address(self, raft_id: int, address: str) -> None:
         """Records the address that a peer advertised. The peer need not be in the membership."""
-        if address and self._heard_addresses.get(raft_id) != address:
-            self._heard_addresses[raft_id] = address
+        if address and self._advertised_addresses.get(raft_id) != address:
+            self._advertised_addresses[raft_id] = address
             peer = self._peers.get(raft_id)
             if peer is not None and peer.address != self._address_of(raft_id):
-                self._forget(raft_id)
+                self._disconnect(raft_id)
 
     async def close(self) -> None:
         """Cancels snapshot transfers and closes all streams."""
         self._closed = True
-        for timer in self._farewells.values():
+        for timer in self._removal_timers.values():
             timer.cancel()
         for task in self._snapshots.values():
             task.cancel()
@@ -140,10 +121,10 @@ class GrpcTransport:
         await asyncio.gather(*(peer.close() for peer in peers.values()), *self._closing)
 
     def _address_of(self, raft_id: int) -> str:
-        heard, member = self._heard_addresses.get(raft_id, ""), self._members.get(raft_id)
-        if member is not None and member.address and (not heard or heard.startswith(("0.0.0.0:", "[::]:"))):
+        advertised, member = self._advertised_addresses.get(raft_id, ""), self._members.get(raft_id)
+        if member is not None and member.address and (not advertised or advertised.startswith(("0.0.0.0:", "[::]:"))):
             return member.address
-        return heard
+        return advertised
 
     def _connect(self, raft_id: int) -> Peer | None:
         address = self._address_of(raft_id)
@@ -155,29 +136,29 @@ class GrpcTransport:
             self._open_channel,
             encoder=self._encoder,
             own_address=self._own_address,
-            unreachable=self._tell_unreachable,
-            removed=self._tell_removed,
+            unreachable=self._report_unreachable,
+            removed=self._report_removed,
         )
         return peer
 
-    def _forget(self, raft_id: int) -> None:
-        if (timer := self._farewells.pop(raft_id, None)) is not None:
+    def _disconnect(self, raft_id: int) -> None:
+        if (timer := self._removal_timers.pop(raft_id, None)) is not None:
             timer.cancel()
         if (peer := self._peers.pop(raft_id, None)) is not None:
             closing = asyncio.get_running_loop().create_task(peer.close())
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
-    def _tell_unreachable(self, raft_id: int) -> None:
+    def _report_unreachable(self, raft_id: int) -> None:
         if self._receiver is not None:
             self._receiver.unreachable(raft_id)
 
-    def _tell_removed(self, peer_id: int) -> None:
+    def _report_removed(self, peer_id: int) -> None:
         """Reports that a peer rejected the stream because this member was removed."""
         if self._receiver is not None:
             self._receiver.messages_arrived([Message(MessageKind.REMOVED, peer_id, self._raft_id, 0)])
 
-    def _tell_snapshot(self, raft_id: int, *, ok: bool) -> None:
+    def _report_snapshot(self, raft_id: int, *, ok: bool) -> None:
         if self._receiver is not None:
             self._receiver.snapshot_sent(raft_id, ok=ok)
 
@@ -201,11 +182,11 @@ class GrpcTransport:
         except asyncio.CancelledError:
             raise
         except Exception as error:
-            why = error.code() if isinstance(error, grpc.aio.AioRpcError) else str(error) or type(error).__name__
-            _log.warning("raft.snapshot_send_failed", member=f"{peer.raft_id:x}", address=peer.address, error=why)
+            reason = error.code() if isinstance(error, grpc.aio.AioRpcError) else str(error) or type(error).__name__
+            _log.warning("raft.snapshot_send_failed", member=f"{peer.raft_id:x}", address=peer.address, error=reason)
         finally:
             del self._snapshots[peer.raft_id]
-        self._tell_snapshot(peer.raft_id, ok=ok)
+        self._report_snapshot(peer.raft_id, ok=ok)
 
 
 async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGenerator[raft_pb2.RaftSnapshotChunk, None]:
@@ -232,8 +213,8 @@ async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGener
 
 def _read(stream: BinaryIO) -> bytes:
     """Reads a full chunk. Only the last chunk is shorter."""
-    pieces, missing = [], defaults.RAFT_CHUNK_BYTES
-    while missing and (piece := stream.read(missing)):
-        pieces.append(piece)
-        missing -= len(piece)
-    return b"".join(pieces)
+    chunks, missing = [], defaults.RAFT_CHUNK_BYTES
+    while missing and (chunk := stream.read(missing)):
+        chunks.append(chunk)
+        missing -= len(chunk)
+    return b"".join(chunks)

@@ -39,12 +39,12 @@ class Receiver(Protocol):
         """Returns whether a member was permanently removed."""
         ...
 
-    async def receive_snapshot(self, message: Message, pieces: AsyncIterator[bytes]) -> None:
+    async def receive_snapshot(self, message: Message, chunks: AsyncIterator[bytes]) -> None:
         """Receives a SNAPSHOT message and the chunks of its state.
 
         Raises:
             SnapshotRefused: The snapshot cannot be accepted now. The sender will retry.
-            Exception: Any error from `pieces`. The partial snapshot is discarded.
+            Exception: Any error from `chunks`. The partial snapshot is discarded.
         """
         ...
 

@@ -30,7 +30,7 @@ _MESSAGE_BYTES = 64
 _ENTRY_BYTES = 32
 
 
-class _StreamEnded(Exception):  # noqa: N818  # it says it all
+class _StreamEnded(Exception):  # noqa: N818  # not necessarily an error
     """The peer closed the stream, or the connection failed."""
 
     def __init__(self, code: grpc.StatusCode) -> None:
@@ -118,10 +118,10 @@ class Peer:
             except Exception as error:
                 # No failure of one peer may stop replication to the others.
                 code = error.code() if isinstance(error, _StreamEnded | grpc.aio.AioRpcError) else None
-                why = code.name if code is not None else str(error) or type(error).__name__
+                reason = code.name if code is not None else str(error) or type(error).__name__
                 # An unreachable peer is reported once, not at every retry.
                 log = _log.info if self._backoff_s == _BACKOFF_FIRST_S else _log.debug
-                log("raft.stream_ended", member=f"{self.raft_id:x}", address=self.address, reason=why)
+                log("raft.stream_ended", member=f"{self.raft_id:x}", address=self.address, reason=reason)
                 if code is grpc.StatusCode.NOT_FOUND:
                     self._removed(self.raft_id)
             self._drop()
@@ -184,8 +184,8 @@ class Peer:
 def _replaces(new: Message, old: Message) -> bool:
     """Returns whether `new` makes `old` redundant. Acknowledgements are cumulative."""
     return (
-        new.kind is MessageKind.APPEND_ANSWER
-        and old.kind is MessageKind.APPEND_ANSWER
+        new.kind is MessageKind.APPEND_RESPONSE
+        and old.kind is MessageKind.APPEND_RESPONSE
         and new.term == old.term
         and new.index >= old.index
         and not new.reject

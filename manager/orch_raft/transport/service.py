@@ -71,7 +71,7 @@ class RaftService(RaftServicer):
         self._caller_node_id = caller_node_id
         self._calls = calls
 
-    async def Stream(  # noqa: N802  # the name is the contract's
+    async def Stream(  # noqa: N802  # gRPC method name
         self, request_iterator: AsyncIterator[raft_pb2.RaftMessageBatch], context: Any
     ) -> AsyncIterator[raft_pb2.RaftStreamAck]:
         """Receives messages from one peer until either side closes the stream."""
@@ -90,7 +90,7 @@ class RaftService(RaftServicer):
                     self._check_sender(message.sender, node_id)
                     checked.add(message.sender)
                     if batch.sender_address:
-                        self._transport.heard_from(message.sender, batch.sender_address)
+                        self._transport.record_address(message.sender, batch.sender_address)
             if any(receiver.was_removed(sender) for sender in checked):
                 raise NotFound("cannot accept messages from this member", "it was removed from the cluster")
             receiver.messages_arrived(messages)
@@ -99,7 +99,7 @@ class RaftService(RaftServicer):
         for ack in acks:
             yield ack
 
-    async def Snapshot(  # noqa: N802  # the name is the contract's
+    async def Snapshot(  # noqa: N802  # gRPC method name
         self, request_iterator: AsyncIterator[raft_pb2.RaftSnapshotChunk], context: Any
     ) -> raft_pb2.RaftSnapshotAck:
         """Receives a snapshot from the leader."""
@@ -113,24 +113,24 @@ class RaftService(RaftServicer):
         meta = decode_meta(first.meta)
         message = Message(MessageKind.SNAPSHOT, sender, 0, first.term, snapshot=meta)
         try:
-            await self._receiver.receive_snapshot(message, _pieces(first, chunks))
+            await self._receiver.receive_snapshot(message, _chunk_data(first, chunks))
         except SnapshotRefused as error:
             raise Unavailable("cannot accept the snapshot", str(error), "send it again later") from error
         return raft_pb2.RaftSnapshotAck(index=meta.index)
 
-    async def Join(  # noqa: N802  # the name is the contract's
+    async def Join(  # noqa: N802  # gRPC method name
         self, request: raft_pb2.RaftJoinRequest, context: Any
     ) -> raft_pb2.RaftJoinResponse:
         """Adds a node to the Raft cluster."""
         return await self._calls.join(request, context)
 
-    async def Leave(  # noqa: N802  # the name is the contract's
+    async def Leave(  # noqa: N802  # gRPC method name
         self, request: raft_pb2.RaftLeaveRequest, context: Any
     ) -> raft_pb2.RaftLeaveResponse:
         """Removes a member from the Raft cluster."""
         return await self._calls.leave(request, context)
 
-    async def ResolveAddress(  # noqa: N802  # the name is the contract's
+    async def ResolveAddress(  # noqa: N802  # gRPC method name
         self, request: raft_pb2.RaftResolveAddressRequest, context: Any
     ) -> raft_pb2.RaftResolveAddressResponse:
         """Returns the address of a member."""
@@ -148,7 +148,7 @@ class RaftService(RaftServicer):
             )
 
 
-async def _pieces(
+async def _chunk_data(
     first: raft_pb2.RaftSnapshotChunk, chunks: AsyncIterator[raft_pb2.RaftSnapshotChunk]
 ) -> AsyncIterator[bytes]:
     """Yields the snapshot data, and raises an error if a chunk is missing, too large or late."""

@@ -15,10 +15,10 @@ from orch_raft.log.records import HardState
 from orch_raft.membership import Membership, SnapshotMeta
 from simulation.raft.disk import Disk, Image
 from simulation.raft.faults import TICK, FaultMix
-from simulation.raft.invariants import BrokenPromiseError, History
+from simulation.raft.invariants import History, InvariantError
 from simulation.raft.member import CrashError, Member
 
-FOUNDING = 1
+BOOTSTRAP_INDEX = 1
 
 
 class SimulatedManagers:
@@ -27,7 +27,7 @@ class SimulatedManagers:
     def __init__(self, seed: int, mix: FaultMix | None = None) -> None:
         self.rng = random.Random(seed)
         self.mix = mix or FaultMix.draw(self.rng)
-        self.history = History(FOUNDING)
+        self.history = History(BOOTSTRAP_INDEX)
         self.now = 0
         self.calm = False
         self._events: list[tuple[int, int, Callable[[], None]]] = []
@@ -44,13 +44,13 @@ class SimulatedManagers:
             tuple(ClusterMember(raft_id, f"node-{raft_id}", "a:1") for raft_id in range(1, self.mix.voters + 1))
         )
         for raft_id in range(1, self.mix.voters + 1):
-            image = Image(HardState(1, 0, FOUNDING), SnapshotMeta(FOUNDING, 1, membership))
+            image = Image(HardState(1, 0, BOOTSTRAP_INDEX), SnapshotMeta(BOOTSTRAP_INDEX, 1, membership))
             self.disks[raft_id] = Disk(self.rng, image)
             self._start(raft_id)
 
     # ---- time ------------------------------------------------------------------------------------
 
-    def later(self, delay: int, action: Callable[[], None]) -> None:
+    def schedule(self, delay: int, action: Callable[[], None]) -> None:
         """Schedules an action."""
         heapq.heappush(self._events, (self.now + delay, next(self._order), action))
 
@@ -62,7 +62,7 @@ class SimulatedManagers:
             action()
         self.now = end
 
-    def _within(self, member: Member, action: Callable[[], None]) -> None:
+    def _run_on(self, member: Member, action: Callable[[], None]) -> None:
         """Runs an action on a member and handles a resulting crash or removal."""
         if member.dead:
             return
@@ -82,7 +82,7 @@ class SimulatedManagers:
         member = Member(raft_id, self.disks[raft_id], world=self, history=self.history, mix=self.mix, rng=self.rng)
         self.members[raft_id] = member
         self._tick_later(member)
-        self._within(member, member.turn)
+        self._run_on(member, member.process)
 
     def _tick_later(self, member: Member) -> None:
         jitter = 0.0 if self.calm else self.mix.tick_jitter
@@ -93,10 +93,10 @@ class SimulatedManagers:
                 member.node.tick()
                 if self.mix.lazy_commit and self.rng.random() < 0.5:
                     member.node.announce_commit()
-                self._within(member, member.turn)
+                self._run_on(member, member.process)
                 self._tick_later(member)
 
-        self.later(period, tick)
+        self.schedule(period, tick)
 
     def crash(self, raft_id: int) -> None:
         """Crashes a member, possibly losing unsynced writes, and schedules its restart."""
@@ -106,7 +106,7 @@ class SimulatedManagers:
         member.dead = True
         self.crashes += 1
         self.disks[raft_id].lose_power(torn_batches=self.mix.torn_batches)
-        self.later(self.rng.randint(1, 20 * TICK), lambda: self._start(raft_id))
+        self.schedule(self.rng.randint(1, 20 * TICK), lambda: self._start(raft_id))
 
     def _remove(self, member: Member) -> None:
         """Shuts a removed member down permanently."""
@@ -123,16 +123,16 @@ class SimulatedManagers:
     def sync_later(self, member: Member) -> None:
         """Completes a member's sync after a random delay."""
         longest = 2 if self.calm else self.mix.longest_sync
-        self.later(self.rng.randint(1, longest), lambda: self._within(member, member.sync_done))
+        self.schedule(self.rng.randint(1, longest), lambda: self._run_on(member, member.sync_done))
 
     def apply_later(self, member: Member) -> None:
         """Applies a member's committed entries after a random delay."""
 
         def apply() -> None:
             member.apply_some()
-            member.turn()
+            member.process()
 
-        self.later(self.rng.randint(1, 3 * TICK), lambda: self._within(member, apply))
+        self.schedule(self.rng.randint(1, 3 * TICK), lambda: self._run_on(member, apply))
 
     def send(self, message: Message) -> None:
         """Sends a message, which may be dropped or duplicated."""
@@ -146,7 +146,7 @@ class SimulatedManagers:
             self._send_snapshot(message, lost=lost)
         elif not lost:
             self._deliver_later(message)
-        elif self.rng.random() < self.mix.told_of_drops:
+        elif self.rng.random() < self.mix.report_drops:
             self._report_unreachable(message)
 
     def _report_unreachable(self, message: Message) -> None:
@@ -155,7 +155,7 @@ class SimulatedManagers:
             if sender is not None:
                 sender.node.report_unreachable(message.to)
 
-        self.later(1, report)
+        self.schedule(1, report)
 
     def _send_snapshot(self, message: Message, *, lost: bool) -> None:
         """Sends the sender's latest snapshot, which may be newer than the one that the core requested."""
@@ -168,9 +168,9 @@ class SimulatedManagers:
         def report() -> None:
             if not sender.dead:
                 sender.node.report_snapshot(message.to, ok=not lost)
-                self._within(sender, sender.turn)
+                self._run_on(sender, sender.process)
 
-        self.later(self.rng.randint(1, 5 * TICK), report)
+        self.schedule(self.rng.randint(1, 5 * TICK), report)
 
     def _deliver_later(self, message: Message) -> None:
         longest = 2 if self.calm else self.mix.longest_delay
@@ -179,31 +179,31 @@ class SimulatedManagers:
             member = self.members.get(message.to)
             if member is not None and (message.sender, message.to) not in self._cut:
                 member.node.step(message)
-                self._within(member, member.turn)
+                self._run_on(member, member.process)
 
-        self.later(self.rng.randint(1, longest), deliver)
+        self.schedule(self.rng.randint(1, longest), deliver)
 
     # ---- workload and faults ---------------------------------------------------------------------
 
-    def live(self, ticks: int) -> None:
+    def run_workload(self, ticks: int) -> None:
         """Runs the client workload while injecting faults."""
         for _ in range(ticks):
             self.run(1)
-            self._harm()
-            self._use()
+            self._inject_faults()
+            self._run_clients()
 
     def _chance(self, rate: float) -> bool:
         return rate > 0 and self.rng.random() < rate
 
-    def _harm(self) -> None:
+    def _inject_faults(self) -> None:
         mix, rng = self.mix, self.rng
         if self._chance(mix.leader_crash) and (leaders := self.leaders()):
             self.crash(rng.choice(leaders).raft_id)
         if self._chance(mix.power_loss):
             for raft_id in list(self.members):
                 self.crash(raft_id)
-        while self._chance(mix.impatience) and self.members:
-            self._stand(self.members[rng.choice(sorted(self.members))])
+        while self._chance(mix.forced_election) and self.members:
+            self._force_election(self.members[rng.choice(sorted(self.members))])
         ids = sorted(self.disks)
         if self._chance(mix.partition):
             side = {raft_id for raft_id in ids if rng.random() < 0.5}
@@ -213,28 +213,28 @@ class SimulatedManagers:
         if self._cut and rng.random() < 0.05:
             self._cut.clear()
 
-    def _stand(self, member: Member) -> None:
+    def _force_election(self, member: Member) -> None:
         state = member.node._state
         if election.may_campaign(state):
-            election.stand_for_election(state, transferred=True)
-            self._within(member, member.turn)
+            election.start_election(state, transferred=True)
+            self._run_on(member, member.process)
 
-    def _use(self) -> None:
+    def _run_clients(self) -> None:
         mix, rng = self.mix, self.rng
         for leader in self.leaders():
             if self._chance(mix.propose):
-                self._within(leader, lambda leader=leader: self.propose(leader))  # type: ignore[misc]
+                self._run_on(leader, lambda leader=leader: self.propose(leader))  # type: ignore[misc]
             if self._chance(mix.transfer):
                 leader.node.transfer(rng.choice(sorted(self.disks)))
             if self._chance(mix.membership):
                 self._change_members(leader)
-            self._within(leader, leader.turn)
+            self._run_on(leader, leader.process)
         if self._chance(mix.read) and self.members:
             reader = self.members[rng.choice(sorted(self.members))]
             context = f"{reader.raft_id}.{next(self._names)}".encode()
             reader.read_floors[context] = self.history.floor
             reader.node.read_index(context)
-            self._within(reader, reader.turn)
+            self._run_on(reader, reader.process)
 
     def propose(self, leader: Member) -> None:
         """Proposes a small batch of commands."""
@@ -243,7 +243,7 @@ class SimulatedManagers:
         if isinstance(proposed, Proposed):
             for index, each in enumerate(data, proposed.first_index):
                 leader.proposed[index, proposed.term] = each
-        leader.turn()
+        leader.process()
 
     def _change_members(self, leader: Member) -> None:
         rng = self.rng
@@ -278,17 +278,17 @@ class SimulatedManagers:
             leaders = self.leaders()
             if marker is None or marker not in self.history.acknowledged:
                 for leader in leaders:
-                    proposed = leader.node.propose([b"after the healing"])
+                    proposed = leader.node.propose([b"after healing"])
                     if isinstance(proposed, Proposed):
                         marker = proposed.first_index
-                        leader.proposed[marker, proposed.term] = b"after the healing"
-                    self._within(leader, leader.turn)
-            elif leaders and self._all_alike(max(leaders, key=lambda leader: leader.node.term)):
+                        leader.proposed[marker, proposed.term] = b"after healing"
+                    self._run_on(leader, leader.process)
+            elif leaders and self._converged(max(leaders, key=lambda leader: leader.node.term)):
                 self.history.check_acknowledged_kept()
                 return
-        raise BrokenPromiseError(f"no progress after the healing: {self.describe()}")
+        raise InvariantError(f"no progress after healing: {self.describe()}")
 
-    def _all_alike(self, leader: Member) -> bool:
+    def _converged(self, leader: Member) -> bool:
         members = [self.members.get(member.raft_id) for member in leader.node.membership.members]
         return all(member is not None and member.applied == leader.node.last_index for member in members)
 
@@ -305,9 +305,9 @@ def run_seed(seed: int, ticks: int = 150) -> SimulatedManagers:
     """Runs one simulation with faults and then heals the cluster.
 
     Raises:
-        BrokenPromiseError: An invariant was violated.
+        InvariantError: An invariant was violated.
     """
     world = SimulatedManagers(seed)
-    world.live(ticks)
+    world.run_workload(ticks)
     world.heal()
     return world

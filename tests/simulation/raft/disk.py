@@ -26,7 +26,7 @@ class Image:
         self.snapshot = meta
         self.entries = []
 
-    def place(self, entry: Entry) -> None:
+    def append(self, entry: Entry) -> None:
         """Appends an entry, replacing any entries at or after its index."""
         if self.entries and entry.index <= self.entries[-1].index:
             del self.entries[max(0, entry.index - self.entries[0].index) :]
@@ -102,4 +102,4 @@ def _replay(image: Image, records: Sequence[Record]) -> None:
             if record.index > image.snapshot.index:
                 image.install(record)
         else:
-            image.place(record)
+            image.append(record)

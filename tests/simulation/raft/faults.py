@@ -16,18 +16,29 @@ TICK = 10
 class FaultMix:
     """Fault probabilities and other settings. Durations are in time units, `TICK` per tick."""
 
+    #: Initial number of members.
     voters: int
+    #: Probabilities per message.
     drop: float
     duplicate: float
+    #: Maximum message delay. Values above 1 reorder messages.
     longest_delay: int
-    told_of_drops: float
+    #: Probability that a drop is reported to the sender.
+    report_drops: float
+    #: Maximum clock drift, as a fraction.
     tick_jitter: float
+    #: Maximum duration of a sync.
     longest_sync: int
+    #: Crash probabilities at each send and at each disk write or sync.
     crash_at_send: float
     crash_at_sync: float
+    #: Whether a crash can leave part of a batch on disk.
     torn_batches: bool
+    #: Probability that a sync fails, which stops the process.
     failed_sync: float
-    impatience: float
+    #: Probability that a voter starts an election despite a live leader. This is safe and finds rare interleavings.
+    forced_election: float
+    #: Probabilities per tick, from here through `propose`.
     leader_crash: float
     power_loss: float
     partition: float
@@ -36,10 +47,15 @@ class FaultMix:
     membership: float
     read: float
     propose: float
+    #: Entries applied between snapshots.
     snapshot_every: int
+    #: Entries kept before a snapshot.
     keep: int
+    #: Probability that applying is delayed.
     slow_apply: float
+    #: Whether to use very small size and flow control limits.
     small_windows: bool
+    #: As in `CoreConfig`.
     lazy_commit: bool
 
     @classmethod
@@ -54,14 +70,14 @@ class FaultMix:
             drop=rate(0.02, 0.15),
             duplicate=rate(0.02, 0.15),
             longest_delay=rng.choice((1, 5, 20, 60)),
-            told_of_drops=rng.choice((0.0, 1.0)),
+            report_drops=rng.choice((0.0, 1.0)),
             tick_jitter=rng.choice((0.0, 0.1, 0.4)),
             longest_sync=rng.choice((1, 5, 30, 80)),
             crash_at_send=rate(0.0005, 0.003),
             crash_at_sync=rate(0.001, 0.008),
             torn_batches=rng.random() < 0.5,
             failed_sync=rate(0.0005, 0.003),
-            impatience=rng.choice((0.0, 0.0, 0.05, 0.25)),
+            forced_election=rng.choice((0.0, 0.0, 0.05, 0.25)),
             leader_crash=rate(0.01, 0.05),
             power_loss=rate(0.002, 0.01),
             partition=rate(0.01, 0.05),
@@ -85,14 +101,14 @@ class FaultMix:
             drop=0,
             duplicate=0,
             longest_delay=3,
-            told_of_drops=1,
+            report_drops=1,
             tick_jitter=0,
             longest_sync=longest_sync,
             crash_at_send=0,
             crash_at_sync=0,
             torn_batches=True,
             failed_sync=0,
-            impatience=0,
+            forced_election=0,
             leader_crash=0,
             power_loss=0,
             partition=0,

@@ -7,7 +7,7 @@ from orch_raft.core.node import RaftNode
 from orch_raft.log.records import Entry, EntryKind
 
 
-class BrokenPromiseError(AssertionError):
+class InvariantError(AssertionError):
     """An invariant does not hold."""
 
 
@@ -48,18 +48,18 @@ class History:
         """Checks Election Safety and Leader Completeness."""
         known = self._leaders.setdefault(node.term, node.raft_id)
         if known != node.raft_id:
-            raise BrokenPromiseError(f"{known} and {node.raft_id} both lead in term {node.term}")
+            raise InvariantError(f"{known} and {node.raft_id} are both leaders in term {node.term}")
         self.elections += 1
         log = node._state.log
-        for place, committed in enumerate(self._committed):
-            index = self._first_index + 1 + place
+        for position, committed in enumerate(self._committed):
+            index = self._first_index + 1 + position
             term = log.term(index)
             if (
                 committed.known_in_term < node.term
                 and term != committed.term
                 and not (term is None and index <= log.applied)
             ):
-                raise BrokenPromiseError(
+                raise InvariantError(
                     f"leader {node.raft_id} of term {node.term} lacks entry {index} of term {committed.term}"
                 )
 
@@ -69,7 +69,7 @@ class History:
             if previous_term is not None:
                 value = (entry.kind, entry.data, previous_term)
                 if self._written.setdefault((entry.index, entry.term), value) != value:
-                    raise BrokenPromiseError(f"two entries {entry.index} of term {entry.term}")
+                    raise InvariantError(f"two entries {entry.index} of term {entry.term}")
             previous_term = entry.term
 
     def saw_committed(self, node: RaftNode, index: int) -> None:
@@ -78,29 +78,29 @@ class History:
         if index <= self._first_index or log.term(index) is None or index <= log._base_index:
             return
         entry = log.entry(index)
-        place = index - self._first_index - 1
-        if place < len(self._committed):
-            known = self._committed[place]
+        position = index - self._first_index - 1
+        if position < len(self._committed):
+            known = self._committed[position]
             if (known.term, known.kind, known.data) != (entry.term, entry.kind, entry.data):
-                raise BrokenPromiseError(
-                    f"{node.raft_id} committed entry {index} of term {entry.term}, others one of term {known.term}"
+                raise InvariantError(
+                    f"{node.raft_id} committed entry {index} of term {entry.term}, but others have term {known.term}"
                 )
             if node.term < known.known_in_term:
-                self._committed[place] = _Committed(known.term, known.kind, known.data, node.term)
-        elif place == len(self._committed):
+                self._committed[position] = _Committed(known.term, known.kind, known.data, node.term)
+        elif position == len(self._committed):
             self._committed.append(_Committed(entry.term, entry.kind, entry.data, node.term))
         else:
-            raise BrokenPromiseError(f"{node.raft_id} committed entry {index}, and nobody the one before")
+            raise InvariantError(f"{node.raft_id} committed entry {index} before its predecessor was committed")
 
     def saw_applied(self, raft_id: int, entry: Entry, expected_index: int) -> None:
         """Checks that all members apply the same entries, once each and in order."""
         if entry.index != expected_index:
-            raise BrokenPromiseError(f"{raft_id} applied entry {entry.index} in the place of {expected_index}")
+            raise InvariantError(f"{raft_id} applied entry {entry.index} instead of {expected_index}")
         if entry.index <= self._first_index:
             return
         known = self._committed[entry.index - self._first_index - 1]
         if (known.term, known.kind, known.data) != (entry.term, entry.kind, entry.data):
-            raise BrokenPromiseError(f"{raft_id} applied another entry {entry.index} than others")
+            raise InvariantError(f"{raft_id} applied a different entry {entry.index} from the others")
 
     def saw_acknowledged(self, entry: Entry) -> None:
         """Records that a write was acknowledged to a client."""
@@ -111,9 +111,9 @@ class History:
         """Checks that a read is linearizable: it must include everything observed before it started."""
         self.reads += 1
         if index < floor:
-            raise BrokenPromiseError(f"a read at {index} began after {floor} was acknowledged or read")
+            raise InvariantError(f"a read at {index} began after {floor} was acknowledged or read")
         if index > self.last_committed:
-            raise BrokenPromiseError(f"a read at {index}, which nobody knows to be committed")
+            raise InvariantError(f"a read at {index}, which nobody knows to be committed")
         self._acknowledged_floor = max(self._acknowledged_floor, index)
 
     def check_acknowledged_kept(self) -> None:
@@ -121,4 +121,4 @@ class History:
         for index, (term, data) in self.acknowledged.items():
             known = self._committed[index - self._first_index - 1]
             if (known.term, known.data) != (term, data):
-                raise BrokenPromiseError(f"the acknowledged entry {index} is lost")
+                raise InvariantError(f"the acknowledged entry {index} is lost")

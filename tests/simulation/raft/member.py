@@ -36,29 +36,6 @@ class World(Protocol):
         ...
 
 
-class _OwnLog:
-    """A `LogView` of a simulated disk."""
-
-    def __init__(self, disk: Disk) -> None:
-        self._disk = disk
-
-    def entries(self, first_index: int, last_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Returns a range of durable entries."""
-        found: list[Entry] = []
-        size_bytes = 0
-        for entry in self._disk.recover().entries:
-            if first_index <= entry.index <= last_index:
-                size_bytes += len(entry.data)
-                if found and size_bytes > max_bytes:
-                    break
-                found.append(entry)
-        return found if found and found[0].index == first_index else ()
-
-    def term(self, index: int) -> int | None:
-        """Returns the term of a durable entry."""
-        return next((entry.term for entry in self._disk.recover().entries if entry.index == index), None)
-
-
 class Member:
     """A manager process, from its start until it crashes."""
 
@@ -73,7 +50,7 @@ class Member:
         self._history = history
         self._mix = mix
         self._rng = rng
-        self.node = RaftNode(mix.core_config(raft_id), recovered, random.Random(rng.random()), _OwnLog(disk))
+        self.node = RaftNode(mix.core_config(raft_id), recovered, random.Random(rng.random()))
         self.applied = recovered.snapshot.index
         self._last_snapshot = recovered.snapshot.index
         self._applied_term = recovered.snapshot.term
@@ -92,7 +69,7 @@ class Member:
 
     # ---- the driver ------------------------------------------------------------------------------
 
-    def turn(self) -> None:
+    def process(self) -> None:
         """Processes Readys until there are none left."""
         self._observe()
         while not self.dead and self.node.has_ready():
@@ -143,7 +120,7 @@ class Member:
         self._synced(count)
         if self._unsynced:
             self._sync()
-        self.turn()
+        self.process()
 
     def _synced(self, count: int) -> None:
         self.disk.sync(count)
@@ -191,7 +168,7 @@ class Member:
                 self._history.saw_acknowledged(entry)
         self.node.applied(self.applied)
         self._serve_reads()
-        self._consider_snapshot()
+        self._maybe_snapshot()
 
     def _serve_reads(self) -> None:
         waiting = []
@@ -202,10 +179,10 @@ class Member:
                 self._history.saw_read(read.index, floor)
         self._confirmed = waiting
 
-    def _consider_snapshot(self) -> None:
+    def _maybe_snapshot(self) -> None:
         if self.applied - self._last_snapshot < self._mix.snapshot_every or self.node._state.installing:
             return
-        if self.applied > self.node.persisted_index:
+        if self.applied > self.node._state.log.persisted:
             return
         meta = SnapshotMeta(self.applied, self._applied_term, self.node.membership)
         keep_from = max(0, self.applied - self._mix.keep) + 1

@@ -50,7 +50,7 @@ def test_total_power_loss_keeps_acknowledged_writes(seed: int) -> None:
     """Acknowledged writes survive when all managers lose power at once."""
     world = SimulatedManagers(seed, FaultMix.calm(longest_sync=40))
     for _ in range(6):
-        world.live(60)
+        world.run_workload(60)
         for raft_id in list(world.members):
             world.crash(raft_id)
     world.heal()
@@ -59,8 +59,8 @@ def test_total_power_loss_keeps_acknowledged_writes(seed: int) -> None:
 
 def test_simulation_is_deterministic() -> None:
     """The same seed produces the same run."""
-    stories = [(world.messages, world.crashes, world.describe()) for world in (run_seed(3), run_seed(3))]
-    assert stories[0] == stories[1]
+    runs = [(world.messages, world.crashes, world.describe()) for world in (run_seed(3), run_seed(3))]
+    assert runs[0] == runs[1]
 
 
 def test_simulation_coverage() -> None:

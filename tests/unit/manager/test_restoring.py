@@ -17,9 +17,9 @@ from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import Member, Observer
-from orch_raft.errors import AlreadyFounded
+from orch_raft.errors import AlreadyInitialised
 from orch_raft.limits import EngineOptions
-from orch_raft.storage import found_cluster, open_storage
+from orch_raft.storage import bootstrap_cluster, open_storage
 from orch_rpc.backups import Backup, read_backup, write_part
 from orch_rpc.certificates import CertificateRole, is_issued_by, new_authority
 from orch_rpc.errors import InvalidArgument
@@ -115,7 +115,7 @@ def test_the_restored_manager_is_the_only_one_and_is_trusted(tmp_path: Path) -> 
 
 def test_a_backup_does_not_overwrite_a_state(tmp_path: Path) -> None:
     """A folder that holds a cluster is refused, and stays as it is."""
-    found_cluster(tmp_path / "manager", Member(5, "n", "10.0.0.1:2377"))
-    with pytest.raises(AlreadyFounded):
+    bootstrap_cluster(tmp_path / "manager", Member(5, "n", "10.0.0.1:2377"))
+    with pytest.raises(AlreadyInitialised):
         write(restore(a_backup(), NOW_MS), a_backup(), tmp_path / "manager", tmp_path, "10.0.0.9:2377")
     assert IdentityStore(tmp_path).load() is None

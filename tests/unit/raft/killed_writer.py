@@ -35,8 +35,8 @@ async def write(engine: ReplicatedEngine, run: str, writer: int) -> None:
         number += 1
 
 
-async def main(folder: Path, run: str) -> None:
-    engine = ReplicatedEngine(folder, CountingMachine(), options=OPTIONS)
+async def main(directory: Path, run: str) -> None:
+    engine = ReplicatedEngine(directory, CountingMachine(), options=OPTIONS)
     await engine.start()
     sys.stdout.write("ready\n")
     sys.stdout.flush()

@@ -7,7 +7,7 @@ from orch_raft.core.messages import Message
 from orch_raft.engine import Member
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 
-PIECE_BYTES = 1000
+CHUNK_BYTES = 1000
 
 
 class MemoryNetwork:
@@ -70,17 +70,17 @@ class MemoryTransport:
         if other is not None:
             with open_snapshot() as (meta, stream):
 
-                async def pieces() -> AsyncIterator[bytes]:
+                async def chunks() -> AsyncIterator[bytes]:
                     if self._network.fail_snapshots:
                         self._network.fail_snapshots -= 1
                         raise ConnectionError("the stream broke")
-                    while piece := stream.read(PIECE_BYTES):
+                    while chunk := stream.read(CHUNK_BYTES):
                         await asyncio.sleep(0)
-                        yield piece
+                        yield chunk
 
                 arrived = Message(message.kind, message.sender, message.to, message.term, snapshot=meta)
                 try:
-                    await other.receive_snapshot(arrived, pieces())
+                    await other.receive_snapshot(arrived, chunks())
                     ok = True
                     self._network.snapshots_sent += 1
                 except Exception as error:

@@ -66,8 +66,8 @@ class SimulatedDisk:
         self.power_loss_at = power_loss_at
         self.fail_at = fail_at
         self.operations: list[str] = []
-        self._folders: dict[Path, dict[str, Inode]] = {}
-        self._durable_folders: dict[Path, list[dict[str, Inode]]] = {}
+        self._directories: dict[Path, dict[str, Inode]] = {}
+        self._durable_directories: dict[Path, list[dict[str, Inode]]] = {}
 
     def operate(self, name: str) -> None:
         """Counts a mutating operation and injects the fault scheduled for it, if any."""
@@ -77,25 +77,25 @@ class SimulatedDisk:
         if len(self.operations) == self.fail_at:
             raise OSError(errno.EIO, "Input/output error")
 
-    def lock(self, path: Path) -> SimulatedLock:  # noqa: ARG002  # the seam gives the path
+    def lock(self, path: Path) -> SimulatedLock:  # noqa: ARG002  # required by the protocol
         """Returns a lock, which is always available."""
         return SimulatedLock()
 
-    def mode(self, path: Path) -> int:  # noqa: ARG002  # the seam gives the path
+    def mode(self, path: Path) -> int:  # noqa: ARG002  # required by the protocol
         """Returns owner-only permissions."""
         return 0o600
 
-    def make_folder(self, path: Path) -> None:
+    def create_directory(self, path: Path) -> None:
         """Creates a directory if it is missing."""
-        if path not in self._folders:
-            self._folders[path] = {}
-            self._durable_folders[path] = [{}]
+        if path not in self._directories:
+            self._directories[path] = {}
+            self._durable_directories[path] = [{}]
 
-    def list(self, folder: Path) -> list[str]:
+    def list(self, directory: Path) -> list[str]:
         """Returns the sorted names in a directory."""
-        if folder not in self._folders:
-            raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(folder))
-        return sorted(self._folders[folder])
+        if directory not in self._directories:
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(directory))
+        return sorted(self._directories[directory])
 
     def read(self, path: Path, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
         """Reads the visible contents of a file."""
@@ -106,12 +106,12 @@ class SimulatedDisk:
     def create(self, path: Path, preallocate_bytes: int = 0) -> SimulatedFile:
         """Creates a new file."""
         self.operate("create")
-        folder = self._folders[path.parent]
-        if path.name in folder:
+        directory = self._directories[path.parent]
+        if path.name in directory:
             raise FileExistsError(errno.EEXIST, "File exists", str(path))
-        folder[path.name] = Inode(bytearray(preallocate_bytes))
+        directory[path.name] = Inode(bytearray(preallocate_bytes))
         self._changed(path.parent)
-        return SimulatedFile(self, folder[path.name])
+        return SimulatedFile(self, directory[path.name])
 
     def open(self, path: Path) -> SimulatedFile:
         """Opens an existing file."""
@@ -120,25 +120,25 @@ class SimulatedDisk:
     def rename(self, source: Path, target: Path) -> None:
         """Renames a file within its directory."""
         self.operate("rename")
-        folder = self._folders[source.parent]
-        folder[target.name] = folder.pop(source.name)
+        directory = self._directories[source.parent]
+        directory[target.name] = directory.pop(source.name)
         self._changed(source.parent)
 
     def remove(self, path: Path) -> None:
         """Removes a file."""
         self.operate("remove")
-        del self._folders[path.parent][path.name]
+        del self._directories[path.parent][path.name]
         self._changed(path.parent)
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_directory(self, directory: Path) -> None:
         """Makes a directory's entries durable."""
-        self.operate("sync folder")
-        self._durable_folders[folder] = [dict(self._folders[folder])]
+        self.operate("sync directory")
+        self._durable_directories[directory] = [dict(self._directories[directory])]
 
     def inode(self, path: Path) -> Inode:
         """Returns the inode at a path, so that a test can corrupt it."""
         try:
-            return self._folders[path.parent][path.name]
+            return self._directories[path.parent][path.name]
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path)) from None
 
@@ -150,33 +150,33 @@ class SimulatedDisk:
         """
         disk = SimulatedDisk()
         survivors: dict[int, Inode] = {}
-        for path, versions in self._durable_folders.items():
+        for path, versions in self._durable_directories.items():
             names = dict(rng.choice(versions))
             for name, inode in versions[0].items():
                 if inode not in names.values() and rng.random() < 0.5:
                     names.setdefault(name, inode)
-            folder: dict[str, Inode] = {}
+            directory: dict[str, Inode] = {}
             for name, inode in names.items():
                 if id(inode) not in survivors:
                     content = _torn(inode, rng)
                     survivors[id(inode)] = Inode(content, bytearray(content))
-                folder[name] = survivors[id(inode)]
-            disk._folders[path] = folder
-            disk._durable_folders[path] = [dict(folder)]
+                directory[name] = survivors[id(inode)]
+            disk._directories[path] = directory
+            disk._durable_directories[path] = [dict(directory)]
         return disk
 
     def clone(self) -> "SimulatedDisk":
         """Returns an independent copy of the visible state."""
         disk = SimulatedDisk()
-        for path, names in self._folders.items():
-            disk._folders[path] = {
+        for path, names in self._directories.items():
+            disk._directories[path] = {
                 name: Inode(bytearray(inode.content), bytearray(inode.content)) for name, inode in names.items()
             }
-            disk._durable_folders[path] = [dict(disk._folders[path])]
+            disk._durable_directories[path] = [dict(disk._directories[path])]
         return disk
 
-    def _changed(self, folder: Path) -> None:
-        self._durable_folders[folder].append(dict(self._folders[folder]))
+    def _changed(self, directory: Path) -> None:
+        self._durable_directories[directory].append(dict(self._directories[directory]))
 
 
 def _torn(inode: Inode, rng: random.Random) -> bytearray:

@@ -15,19 +15,19 @@ from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 pytestmark = pytest.mark.slow
 
-FOLDER = Path("/log")
+DIRECTORY = Path("/log")
 KEYS = Keyring.generate()
 OPTIONS = EngineOptions(max_proposal_bytes=2048, max_batch_bytes=4096, max_batch_entries=8, segment_bytes=12 * 1024)
 
 
 def make_disk(power_loss_at: int | None = None, fail_at: int | None = None) -> SimulatedDisk:
     disk = SimulatedDisk(power_loss_at, fail_at)
-    disk.make_folder(FOLDER)
+    disk.create_directory(DIRECTORY)
     return disk
 
 
 def make_log(disk: SimulatedDisk, keys: Keyring = KEYS) -> DurableLog:
-    return DurableLog(disk, FOLDER, keys, OPTIONS)
+    return DurableLog(disk, DIRECTORY, keys, OPTIONS)
 
 
 def entry(index: int, term: int = 1, size: int = 40) -> Entry:
@@ -38,9 +38,9 @@ class Writer:
     """Writes a deterministic sequence of batches and records which were started and acknowledged."""
 
     def __init__(self) -> None:
-        self.begun: list[list[Entry]] = []
+        self.started: list[list[Entry]] = []
         self.acknowledged = 0
-        self.terms_begun = [0]
+        self.terms_started = [0]
         self.terms_acknowledged = 0
 
     def write(self, log: DurableLog, batches: int, seed: int = 1, *, release: bool = True) -> None:
@@ -55,11 +55,11 @@ class Writer:
             while sum(len(each.data) for each in entries) > OPTIONS.max_batch_bytes:
                 entries.pop()
                 index -= 1
-            self.begun.append(entries)
+            self.started.append(entries)
             term = 1 + number // 5
-            self.terms_begun.append(term)
+            self.terms_started.append(term)
             log.append(entries, HardState(term, 7, index - 1) if number % 5 == 0 else None)
-            self.acknowledged = len(self.begun)
+            self.acknowledged = len(self.started)
             self.terms_acknowledged = term
             if release and number % 10 == 9:
                 log.release(index - 6)
@@ -68,7 +68,7 @@ class Writer:
         """Checks that recovery returned whole, unaltered batches, including all acknowledged ones."""
         boundaries = {1: 0}
         written: dict[int, Entry] = {}
-        for number, batch in enumerate(self.begun, start=1):
+        for number, batch in enumerate(self.started, start=1):
             written.update({each.index: each for each in batch})
             boundaries[batch[-1].index] = number
         last_index = entries[-1].index if entries else 1
@@ -76,13 +76,13 @@ class Writer:
         assert boundaries[last_index] >= self.acknowledged
         first_index = entries[0].index if entries else 2
         assert [written[index] for index in range(first_index, last_index + 1)] == list(entries)
-        assert hard_state.term in self.terms_begun
+        assert hard_state.term in self.terms_started
         assert hard_state.term >= self.terms_acknowledged
 
 
 def snapshot_index_for(writer: Writer) -> int:
     """Returns the snapshot index implied by the releases in `Writer.write`."""
-    released = [batch for number, batch in enumerate(writer.begun) if number % 10 == 9]
+    released = [batch for number, batch in enumerate(writer.started) if number % 10 == 9]
     return released[-1][-1].index - 6 if released else 1
 
 
@@ -93,9 +93,9 @@ def test_log_round_trip() -> None:
     log.recover(1)
     writer.write(log, 9)
     log.close()
-    assert log.segment_count > 1
+    assert len(log._segments) > 1
     recovered = make_log(disk).recover(1)
-    assert recovered.entries == tuple(each for batch in writer.begun for each in batch)
+    assert recovered.entries == tuple(each for batch in writer.started for each in batch)
     assert recovered.hard_state.term == 2
 
 
@@ -106,7 +106,7 @@ def test_power_loss_keeps_acknowledged_entries() -> None:
     log.recover(1)
     writer.write(log, 25)
     total = len(disk.operations)
-    assert {"create", "write", "sync", "rename", "sync folder", "truncate", "remove"} <= set(disk.operations)
+    assert {"create", "write", "sync", "rename", "sync directory", "truncate", "remove"} <= set(disk.operations)
     for at in range(1, total + 1):
         dying, writer = make_disk(power_loss_at=at), Writer()
         log = make_log(dying)
@@ -133,7 +133,7 @@ def test_power_loss_during_recovery(first_at: int) -> None:
     log.recover(1)
     with pytest.raises(PowerLossError):
         writer.write(log, 25, release=False)
-    acknowledged = [each for batch in writer.begun[: writer.acknowledged] for each in batch]
+    acknowledged = [each for batch in writer.started[: writer.acknowledged] for each in batch]
     for seed in range(4):
         disk = dying.after_power_loss(random.Random(seed))
         for at in range(1, 12):
@@ -172,7 +172,7 @@ def small_log() -> tuple[SimulatedDisk, Path, list[Entry], list[int]]:
     log = make_log(disk)
     log.recover(1)
     entries, ends = [], []
-    path = FOLDER / "0000000000000001.log"
+    path = DIRECTORY / "0000000000000001.log"
     for position, size in enumerate((0, 1, 17, 300, 700, 5, 90)):
         entries.append(entry(2 + position, size=size))
         log.append([entries[-1]], HardState(1, 7, 1))
@@ -228,7 +228,7 @@ def test_a_sector_lost_before_the_last_record_is_refused() -> None:
     disk, path, _, ends = small_log()
     damaged = disk.clone()
     damaged.inode(path).content[ends[3] - 200 : ends[3]] = bytes(200)
-    with pytest.raises(LogCorrupt, match="a good one follows at byte"):
+    with pytest.raises(LogCorrupt, match="a valid one follows at byte"):
         make_log(damaged).recover(1)
 
 
@@ -238,7 +238,7 @@ def many_segments() -> tuple[SimulatedDisk, list[Path]]:
     log.recover(1)
     writer.write(log, 18, release=False)
     log.close()
-    paths = [FOLDER / name for name in disk.list(FOLDER)]
+    paths = [DIRECTORY / name for name in disk.list(DIRECTORY)]
     assert len(paths) >= 3
     return disk, paths
 
@@ -255,7 +255,7 @@ def test_a_missing_first_segment_is_refused() -> None:
     """Recovery fails and names the entries missing between the snapshot and the log."""
     disk, paths = many_segments()
     disk.remove(paths[0])
-    with pytest.raises(LogCorrupt, match=r"entries 2 to \d+, after the snapshot, are missing"):
+    with pytest.raises(LogCorrupt, match=r"entries 2 to \d+ are missing after the snapshot"):
         make_log(disk).recover(1)
 
 
@@ -270,7 +270,7 @@ def test_truncated_earlier_segment_is_refused() -> None:
     disk, paths = many_segments()
     content = disk.inode(paths[0]).content
     del content[len(content) // 2 :]
-    with pytest.raises(LogCorrupt, match=f"{paths[0].name} .* cut short, but later segments exist"):
+    with pytest.raises(LogCorrupt, match=f"{paths[0].name} .* truncated, but later segments exist"):
         make_log(disk).recover(1)
 
 
@@ -280,7 +280,7 @@ def test_a_vote_lost_at_the_end_of_a_segment_is_noticed() -> None:
     log = make_log(disk)
     log.recover(1)
     log.append([entry(2)], HardState(1, 7, 1))
-    path = FOLDER / disk.list(FOLDER)[0]
+    path = DIRECTORY / disk.list(DIRECTORY)[0]
     end = len(bytes(disk.inode(path).content).rstrip(b"\0"))
     log.append([], HardState(5, 8, 1))
     log.close()
@@ -288,7 +288,7 @@ def test_a_vote_lost_at_the_end_of_a_segment_is_noticed() -> None:
     again.recover(1)
     again.append([entry(3)])
     del disk.inode(path).content[end:]
-    with pytest.raises(LogCorrupt, match=f"{path.name} at byte {end}: 1 records are missing"):
+    with pytest.raises(LogCorrupt, match=f"{path.name} at byte {end}: the last 1 records are missing"):
         make_log(disk).recover(1)
 
 
@@ -315,8 +315,8 @@ def test_log_is_encrypted() -> None:
     log = make_log(disk)
     log.recover(1)
     log.append([Entry(2, 1, EntryKind.COMMAND, b"correct horse battery staple " * 10)], HardState(1, 7, 1))
-    for name in disk.list(FOLDER):
-        assert b"correct horse" not in disk.read(FOLDER / name)
+    for name in disk.list(DIRECTORY):
+        assert b"correct horse" not in disk.read(DIRECTORY / name)
 
 
 def test_rewritten_index_replaces_suffix() -> None:
@@ -440,10 +440,10 @@ def follower_segment() -> tuple[SimulatedDisk, Path, FollowerWriter]:
     log = make_log(disk)
     log.recover(1)
     writer.write(log, seed=5, appends=9)
-    names = disk.list(FOLDER)
+    names = disk.list(DIRECTORY)
     assert len(names) == 1
     assert any(base > 1 for base, _, _ in writer.states)
-    return disk, FOLDER / names[0], writer
+    return disk, DIRECTORY / names[0], writer
 
 
 def test_truncated_follower_log_is_consistent() -> None:
@@ -480,8 +480,8 @@ def test_release_keeps_every_entry_after_the_index() -> None:
     log = make_log(whole)
     log.recover(1)
     writer.write(log, 18, release=False)
-    segments = log.segment_count
-    last_index = writer.begun[-1][-1].index
+    segments = len(log._segments)
+    last_index = writer.started[-1][-1].index
     for through_index in range(1, last_index + 1):
         disk = whole.clone()
         log = make_log(disk)
@@ -491,7 +491,7 @@ def test_release_keeps_every_entry_after_the_index() -> None:
         assert recovered.entries[0].index <= through_index + 1
         assert recovered.entries[-1].index == last_index
         assert recovered.hard_state.term == 4
-    assert log.segment_count == 1 < segments
+    assert len(log._segments) == 1 < segments
 
 
 def test_power_loss_while_releasing_leaves_no_gap() -> None:
@@ -500,7 +500,7 @@ def test_power_loss_while_releasing_leaves_no_gap() -> None:
     log = make_log(whole)
     log.recover(1)
     writer.write(log, 40, release=False)
-    last_index = writer.begun[-1][-1].index
+    last_index = writer.started[-1][-1].index
     for at in range(1, 40):
         dying = whole.clone()
         log = make_log(dying)
@@ -519,4 +519,4 @@ def test_power_loss_while_releasing_leaves_no_gap() -> None:
         if done:
             assert dying.operations.count("remove") >= 3
             return
-    pytest.fail("the release never came to its end")
+    pytest.fail("the release never completed")

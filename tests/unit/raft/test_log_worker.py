@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 
-from orch_raft.log_worker import _QUICK_S, _TRUSTED_AFTER_JOBS, LogWorker
+from orch_raft.log_worker import _FAST_JOB_S, _INLINE_AFTER_JOBS, LogWorker
 
 
 async def in_thread(worker: LogWorker, *, slow: bool = False) -> bool:
@@ -13,21 +13,21 @@ async def in_thread(worker: LogWorker, *, slow: bool = False) -> bool:
 
     def job() -> str:
         if slow:
-            time.sleep(2 * _QUICK_S)
+            time.sleep(2 * _FAST_JOB_S)
         return threading.current_thread().name
 
     worker.submit(job, lambda name, _error: done.set_result(name), brief=True)
-    assert not done.done(), "who submits is told later, never inside its own call"
+    assert not done.done(), "the callback must not run inside submit()"
     async with asyncio.timeout(5):
         return await done == "raft-log-test"
 
 
-async def learn(worker: LogWorker) -> None:
+async def warm_up(worker: LogWorker) -> None:
     """Runs fast jobs until one runs inline. This can take several attempts on a busy machine."""
-    for _ in range(50 * _TRUSTED_AFTER_JOBS):
+    for _ in range(50 * _INLINE_AFTER_JOBS):
         if not await in_thread(worker):
             return
-    raise AssertionError("never done on the loop")
+    raise AssertionError("no job ran inline")
 
 
 def test_brief_jobs_run_inline_on_fast_disk() -> None:
@@ -35,8 +35,8 @@ def test_brief_jobs_run_inline_on_fast_disk() -> None:
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
-        assert all([await in_thread(worker) for _ in range(_TRUSTED_AFTER_JOBS)])
-        await learn(worker)
+        assert all([await in_thread(worker) for _ in range(_INLINE_AFTER_JOBS)])
+        await warm_up(worker)
         worker.close()
 
     asyncio.run(scenario())
@@ -47,9 +47,9 @@ def test_slow_job_disables_inline_path() -> None:
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
-        await learn(worker)
+        await warm_up(worker)
         await in_thread(worker, slow=True)
-        assert all([await in_thread(worker) for _ in range(_TRUSTED_AFTER_JOBS)])
+        assert all([await in_thread(worker) for _ in range(_INLINE_AFTER_JOBS)])
         worker.close()
 
     asyncio.run(scenario())
@@ -60,18 +60,18 @@ def test_jobs_run_in_order() -> None:
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
-        await learn(worker)
+        await warm_up(worker)
         order: list[str] = []
         finished = asyncio.Event()
-        go_on = threading.Event()
+        proceed = threading.Event()
 
         def first() -> None:
-            assert go_on.wait(5)
+            assert proceed.wait(5)
             order.append("first")
 
         worker.submit(first, lambda _result, _error: None)
         worker.submit(lambda: order.append("second"), lambda _result, _error: finished.set(), brief=True)
-        go_on.set()
+        proceed.set()
         async with asyncio.timeout(5):
             await finished.wait()
         assert order == ["first", "second"]
@@ -85,14 +85,14 @@ def test_inline_error_reaches_callback() -> None:
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
-        await learn(worker)
-        told: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        await warm_up(worker)
+        reported: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
 
         def fails() -> None:
-            raise OSError("the disk refused")
+            raise OSError("disk failure")
 
-        worker.submit(fails, lambda _result, error: told.set_result(error), brief=True)
-        assert isinstance(await told, OSError)
+        worker.submit(fails, lambda _result, error: reported.set_result(error), brief=True)
+        assert isinstance(await reported, OSError)
         worker.close()
 
     asyncio.run(scenario())

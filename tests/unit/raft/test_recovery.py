@@ -14,7 +14,7 @@ from orch_raft.limits import EngineOptions
 from orch_raft.log.records import Entry, EntryKind, HardState
 from orch_raft.membership import encode_change
 from orch_raft.recovery import force_new_cluster
-from orch_raft.storage import found_cluster, open_storage, prepare_joiner
+from orch_raft.storage import bootstrap_cluster, open_storage, prepare_joiner
 
 OWN = Member(1, "one", "10.0.0.1:2377")
 OTHERS = (Member(2, "two", "10.0.0.2:2377"), Member(3, "three", "10.0.0.3:2377"))
@@ -41,38 +41,38 @@ def change(index: int, action: MembershipAction, member: Member) -> Entry:
     return Entry(index, 2, EntryKind.MEMBERSHIP, encode_change(MembershipChange(action, member)))
 
 
-def a_member_of_three(folder: Path, *, unlock_key: bytes | None = None) -> None:
+def prepare_member_of_three(directory: Path, *, unlock_key: bytes | None = None) -> None:
     """Creates a state directory with two other voters, one committed write and one uncommitted write."""
-    found_cluster(folder, OWN, unlock_key=unlock_key)
+    bootstrap_cluster(directory, OWN, unlock_key=unlock_key)
     entries: list[Entry] = []
     for member in OTHERS:
         entries.append(change(len(entries) + 2, MembershipAction.ADD_LEARNER, member))
         entries.append(change(len(entries) + 2, MembershipAction.PROMOTE, member))
     entries.append(Entry(6, 2, EntryKind.COMMAND, b"acknowledged"))
     entries.append(Entry(7, 2, EntryKind.COMMAND, b"not committed"))
-    storage, _ = open_storage(folder, options=EngineOptions(), observer=Observer(), unlock_key=unlock_key)
+    storage, _ = open_storage(directory, options=EngineOptions(), observer=Observer(), unlock_key=unlock_key)
     storage.log.append(entries, HardState(2, 1, 6))
     storage.close()
 
 
-def serve(folder: Path, unlock_key: bytes | None = None) -> tuple[EngineStatus, list[bytes]]:
+def serve(directory: Path, unlock_key: bytes | None = None) -> tuple[EngineStatus, list[bytes]]:
     """Starts the member alone, writes once, and returns its status and applied commands."""
 
-    async def story() -> tuple[EngineStatus, list[bytes]]:
+    async def scenario() -> tuple[EngineStatus, list[bytes]]:
         journal = Journal()
-        engine = ReplicatedEngine(folder, journal, unlock_key=unlock_key)  # type: ignore[arg-type]
+        engine = ReplicatedEngine(directory, journal, unlock_key=unlock_key)  # type: ignore[arg-type]
         await engine.start()
         await engine.propose(b"new", timeout_s=5)
         status = engine.status()
         await engine.stop()
         return status, journal.applied
 
-    return asyncio.run(story())
+    return asyncio.run(scenario())
 
 
 def test_survivor_keeps_whole_log(tmp_path: Path) -> None:
     """The survivor elects itself, applies its whole log, accepts writes and retires the other IDs."""
-    a_member_of_three(tmp_path)
+    prepare_member_of_three(tmp_path)
     assert force_new_cluster(tmp_path) == OTHERS
     status, applied = serve(tmp_path)
     assert [member.raft_id for member in status.members] == [1]
@@ -83,7 +83,7 @@ def test_survivor_keeps_whole_log(tmp_path: Path) -> None:
 
 def test_recovery_is_idempotent(tmp_path: Path) -> None:
     """A second recovery changes nothing."""
-    a_member_of_three(tmp_path)
+    prepare_member_of_three(tmp_path)
     force_new_cluster(tmp_path)
     assert force_new_cluster(tmp_path) == ()
     assert [member.raft_id for member in serve(tmp_path)[0].members] == [1]
@@ -91,7 +91,7 @@ def test_recovery_is_idempotent(tmp_path: Path) -> None:
 
 def test_surviving_learner_is_promoted(tmp_path: Path) -> None:
     """A surviving learner becomes the only voter."""
-    a_member_of_three(tmp_path)
+    prepare_member_of_three(tmp_path)
     storage, _ = open_storage(tmp_path, options=EngineOptions(), observer=Observer())
     storage.log.append([change(8, MembershipAction.DEMOTE, OWN)], HardState(2, 1, 8))
     storage.close()
@@ -109,7 +109,7 @@ def test_empty_joiner_cannot_recover(tmp_path: Path) -> None:
 
 def test_a_sealed_state_needs_its_key(tmp_path: Path) -> None:
     """Recovering a sealed directory requires the unlock key."""
-    a_member_of_three(tmp_path, unlock_key=b"k" * 32)
+    prepare_member_of_three(tmp_path, unlock_key=b"k" * 32)
     with pytest.raises(StateLocked):
         force_new_cluster(tmp_path)
     force_new_cluster(tmp_path, unlock_key=b"k" * 32)

@@ -15,7 +15,7 @@ from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
 from orch_raft.errors import MembershipError, NotLeader, ProposalError, ProposalOutcomeUnknown, ReadUnconfirmed, Removed
 from orch_raft.limits import EngineOptions
-from orch_raft.storage import found_cluster, prepare_joiner
+from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.memory_network import MemoryNetwork, MemoryTransport
 
@@ -46,17 +46,17 @@ async def until(condition: Callable[[], bool], what: str) -> None:
     """Polls a condition until it holds or the deadline passes."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            while not condition():  # noqa: ASYNC110  # a test looks from outside
+            while not condition():  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.005)
     except TimeoutError:
-        pytest.fail(f"in {TIMEOUT_S:g} s it did not come true that {what}")
+        pytest.fail(f"timed out after {TIMEOUT_S:g} s waiting until {what}")
 
 
 class Cluster:
     """Engines by Raft ID, each with its own directory."""
 
-    def __init__(self, folder: Path, options: EngineOptions = OPTIONS) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, options: EngineOptions = OPTIONS) -> None:
+        self.directory = directory
         self.options = options
         self.network = MemoryNetwork()
         self.engines: dict[int, ReplicatedEngine] = {}
@@ -64,9 +64,9 @@ class Cluster:
 
     def path(self, raft_id: int) -> Path:
         """Returns a member's state directory."""
-        return self.folder / f"member-{raft_id}"
+        return self.directory / f"member-{raft_id}"
 
-    def make(self, raft_id: int, observer: Observer | None = None) -> ReplicatedEngine:
+    def create(self, raft_id: int, observer: Observer | None = None) -> ReplicatedEngine:
         """Creates an engine for a member's directory."""
         self.machines[raft_id] = CountingMachine()
         self.engines[raft_id] = ReplicatedEngine(
@@ -81,8 +81,8 @@ class Cluster:
 
     async def grow(self, count: int) -> None:
         """Bootstraps a cluster and grows it to `count` members."""
-        found_cluster(self.path(1), Member(1, "node-1", "memory:1"))
-        await self.make(1).start()
+        bootstrap_cluster(self.path(1), Member(1, "node-1", "memory:1"))
+        await self.create(1).start()
         for raft_id in range(2, count + 1):
             await self.join(raft_id)
 
@@ -90,7 +90,7 @@ class Cluster:
         """Adds a learner and promotes it once it has caught up."""
         member = Member(raft_id, f"node-{raft_id}", f"memory:{raft_id}")
         prepare_joiner(self.path(raft_id), raft_id)
-        await self.make(raft_id).start()
+        await self.create(raft_id).start()
         leader = await self.leader()
         await leader.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, member), timeout_s=TIMEOUT_S)
         await until(
@@ -102,21 +102,21 @@ class Cluster:
         """Waits for a single reachable leader and returns it."""
         found: list[ReplicatedEngine] = []
 
-        def look() -> bool:
+        def find_leader() -> bool:
             found[:] = [
                 engine
                 for raft_id, engine in self.engines.items()
-                if raft_id not in self.network.cut and engine._turns.standing.is_leader
+                if raft_id not in self.network.cut and engine._loop.is_ready_leader
             ]
             return len(found) == 1
 
-        await until(look, "one member leads")
+        await until(find_leader, "one member leads")
         return found[0]
 
     async def agree(self, *raft_ids: int) -> None:
         """Waits until the members have applied the same commands."""
         machines = [self.machines[raft_id] for raft_id in raft_ids or self.engines]
-        await until(lambda: all(each.commands == machines[0].commands for each in machines), "all have the same")
+        await until(lambda: all(each.commands == machines[0].commands for each in machines), "all members agree")
 
     async def stop(self) -> None:
         """Stops all engines."""
@@ -144,7 +144,7 @@ def test_members_join_and_converge(cluster: Cluster) -> None:
         assert len(cluster.machines[3].commands) == 130
         assert {member.suffrage for member in cluster.engines[3].status().members} == {Suffrage.VOTER}
         await cluster.stop()
-        await asyncio.gather(*(cluster.make(raft_id).start() for raft_id in (1, 2, 3)))
+        await asyncio.gather(*(cluster.create(raft_id).start() for raft_id in (1, 2, 3)))
         await cluster.leader()
         await cluster.agree()
         assert len(cluster.machines[2].commands) == 130
@@ -196,7 +196,7 @@ def test_lagging_member_installs_snapshot(cluster: Cluster, caplog: pytest.LogCa
             batch = (b"%d" % number + b"x" * 300 for number in range(start, start + 50))
             await asyncio.gather(*(leader.propose(data, timeout_s=TIMEOUT_S) for data in batch))
         cluster.network.fail_snapshots = 1
-        await cluster.make(away, RaftObserver(metrics)).start()
+        await cluster.create(away, RaftObserver(metrics)).start()
         await cluster.agree()
         assert metrics.registry.get_sample_value("orch_raft_snapshots_installed_total") >= 1
         assert "raft.snapshot_installed" in caplog.text
@@ -205,7 +205,7 @@ def test_lagging_member_installs_snapshot(cluster: Cluster, caplog: pytest.LogCa
         await leader.propose(b"last", timeout_s=TIMEOUT_S)
         await cluster.agree()
         await cluster.engines[away].stop()
-        await cluster.make(away).start()
+        await cluster.create(away).start()
         await cluster.agree()
         assert cluster.machines[away].commands[-1] == b"last"
         await cluster.stop()
@@ -226,7 +226,7 @@ def test_reads_are_linearizable_on_every_member(cluster: Cluster) -> None:
                 assert len(cluster.machines[raft_id].commands) == number + 1
         alone = leader.status().member_id
         cluster.network.cut.add(alone)
-        with pytest.raises(ReadUnconfirmed, match="cannot vouch"):
+        with pytest.raises(ReadUnconfirmed, match="cannot guarantee an up-to-date read"):
             await leader.read_barrier(timeout_s=0.5)
         assert await (await cluster.leader()).read_barrier() >= applied.index
         await cluster.stop()
@@ -243,7 +243,7 @@ def test_leadership_transfer(cluster: Cluster) -> None:
         writes = [asyncio.create_task(leader.propose(b"%d" % number, timeout_s=TIMEOUT_S)) for number in range(200)]
         await asyncio.sleep(0)
         target = next(raft_id for raft_id in (1, 2, 3) if raft_id != leader.status().member_id)
-        with pytest.raises(MembershipError, match="it does not vote"):
+        with pytest.raises(MembershipError, match="it is not a voter"):
             await leader.transfer_leadership(99, timeout_s=TIMEOUT_S)
         await leader.transfer_leadership(target, timeout_s=TIMEOUT_S)
         await until(lambda: cluster.engines[target].status().role is Role.LEADER, "the target leads")
@@ -266,7 +266,7 @@ def test_stopping_leader_transfers_leadership(tmp_path: Path, monkeypatch: pytes
         await cluster.grow(3)
         leader = await cluster.leader()
         with monkeypatch.context() as patch:
-            patch.setattr(driver, "_FAREWELL_S", TIMEOUT_S)
+            patch.setattr(driver, "_HANDOVER_TIMEOUT_S", TIMEOUT_S)
             await leader.stop()
         del cluster.engines[leader.status().member_id]
         await (await cluster.leader()).propose(b"next", timeout_s=TIMEOUT_S)
@@ -288,7 +288,7 @@ def test_removed_member_stops(cluster: Cluster) -> None:
             await asyncio.wait_for(cluster.engines[gone].wait_stopped(), TIMEOUT_S)
         await leader.propose(b"x", timeout_s=TIMEOUT_S)
         assert leader.status().removed_ids == {gone}
-        with pytest.raises(MembershipError, match="ids are never used again"):
+        with pytest.raises(MembershipError, match="cannot be reused"):
             await leader.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, member), timeout_s=TIMEOUT_S)
         await cluster.stop()
 
@@ -322,7 +322,7 @@ def test_a_joiner_does_not_lead_by_itself(cluster: Cluster) -> None:
     async def body() -> None:
         prepare_joiner(cluster.path(7), 7)
         for _ in range(2):
-            engine = cluster.make(7)
+            engine = cluster.create(7)
             await engine.start()
             await asyncio.sleep(0.5)
             assert engine.status().role is Role.FOLLOWER

@@ -9,25 +9,25 @@ import pytest
 from orch_raft.engine import Member, SnapshotWriter, Suffrage
 from orch_raft.errors import DataKeyError, DurabilityLost, SnapshotCorrupt
 from orch_raft.log.keys import Keyring
-from orch_raft.log.snapshots import SnapshotFolder
+from orch_raft.log.snapshots import SnapshotStore
 from orch_raft.membership import Membership, SnapshotMeta
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 pytestmark = pytest.mark.slow
 
-FOLDER = Path("/snapshots")
+DIRECTORY = Path("/snapshots")
 KEYS = Keyring.generate()
 MEMBERSHIP = Membership((Member(1, "a", "192.0.2.1:1"), Member(2, "b", "", Suffrage.LEARNER)), frozenset({9}))
 
 
 def make_disk(power_loss_at: int | None = None, fail_at: int | None = None) -> SimulatedDisk:
     disk = SimulatedDisk(power_loss_at, fail_at)
-    disk.make_folder(FOLDER)
+    disk.create_directory(DIRECTORY)
     return disk
 
 
-def snapshots(disk: SimulatedDisk, keys: Keyring = KEYS) -> SnapshotFolder:
-    return SnapshotFolder(disk, FOLDER, keys, chunk_bytes=256)
+def snapshots(disk: SimulatedDisk, keys: Keyring = KEYS) -> SnapshotStore:
+    return SnapshotStore(disk, DIRECTORY, keys, chunk_bytes=256)
 
 
 def state(index: int) -> bytes:
@@ -59,7 +59,7 @@ def test_a_snapshot_reads_back_as_written() -> None:
     save(disk, 10)
     save(disk, 300)
     assert load(disk) == (SnapshotMeta(300, 3, MEMBERSHIP), state(300))
-    assert len(disk.list(FOLDER)) == 1
+    assert len(disk.list(DIRECTORY)) == 1
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 257, 512])
@@ -95,7 +95,7 @@ def test_save_is_atomic() -> None:
             assert load(after)[0].index == 400
         if done:
             return
-    pytest.fail("the save never came to its end")
+    pytest.fail("the save never completed")
 
 
 def test_failed_save_can_be_retried() -> None:
@@ -113,18 +113,18 @@ def test_failed_save_can_be_retried() -> None:
             assert load(disk) == (SnapshotMeta(400, 3, MEMBERSHIP), state(400))
         else:
             return
-    pytest.fail("the save never came to its end")
+    pytest.fail("the save never completed")
 
 
 def test_every_flipped_bit_is_refused() -> None:
     """Any bit flip in a snapshot is reported with the file name."""
     disk = make_disk()
     save(disk, 10)
-    (name,) = disk.list(FOLDER)
-    size = len(disk.inode(FOLDER / name).content)
+    (name,) = disk.list(DIRECTORY)
+    size = len(disk.inode(DIRECTORY / name).content)
     for bit in range(size * 8):
         damaged = disk.clone()
-        damaged.inode(FOLDER / name).content[bit // 8] ^= 1 << bit % 8
+        damaged.inode(DIRECTORY / name).content[bit // 8] ^= 1 << bit % 8
         with pytest.raises((SnapshotCorrupt, DataKeyError), match=name):
             load(damaged)
 
@@ -133,11 +133,11 @@ def test_every_truncation_is_refused() -> None:
     """A truncated snapshot is refused, even if it ends at a chunk boundary."""
     disk = make_disk()
     save(disk, 10)
-    (name,) = disk.list(FOLDER)
-    size = len(disk.inode(FOLDER / name).content)
+    (name,) = disk.list(DIRECTORY)
+    size = len(disk.inode(DIRECTORY / name).content)
     for cut in range(size):
         damaged = disk.clone()
-        del damaged.inode(FOLDER / name).content[cut:]
+        del damaged.inode(DIRECTORY / name).content[cut:]
         with pytest.raises(SnapshotCorrupt, match=name):
             load(damaged)
 
@@ -146,9 +146,9 @@ def test_renamed_snapshot_is_refused() -> None:
     """A snapshot whose name does not match its index is refused."""
     disk = make_disk()
     save(disk, 10)
-    (name,) = disk.list(FOLDER)
-    disk.rename(FOLDER / name, FOLDER / name.replace("a.snap", "b.snap"))
-    with pytest.raises(SnapshotCorrupt, match="another snapshot under this name"):
+    (name,) = disk.list(DIRECTORY)
+    disk.rename(DIRECTORY / name, DIRECTORY / name.replace("a.snap", "b.snap"))
+    with pytest.raises(SnapshotCorrupt, match="does not match its file name"):
         load(disk)
 
 
@@ -164,7 +164,7 @@ def test_snapshot_is_encrypted() -> None:
     """Neither the state nor the membership appears in plaintext."""
     disk = make_disk()
     snapshots(disk).save(SnapshotMeta(5, 1, MEMBERSHIP), writes(b"secret " * 99))
-    (name,) = disk.list(FOLDER)
-    raw = disk.read(FOLDER / name)
+    (name,) = disk.list(DIRECTORY)
+    raw = disk.read(DIRECTORY / name)
     assert b"secret " not in raw
     assert b"192.0.2.1" not in raw

@@ -8,9 +8,9 @@ import pytest
 
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member
-from orch_raft.errors import FolderInUse, Removed
+from orch_raft.errors import DirectoryInUse, Removed
 from orch_raft.recovery import force_new_cluster
-from orch_raft.storage import found_cluster
+from orch_raft.storage import bootstrap_cluster
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.test_replicated_engine import OPTIONS, TIMEOUT_S, Cluster
 
@@ -37,19 +37,19 @@ def test_survivor_forms_new_cluster(tmp_path: Path) -> None:
         for number in range(300):
             await leader.propose(b"%d" % number, timeout_s=TIMEOUT_S)
         await cluster.agree()
-        with pytest.raises(FolderInUse):
+        with pytest.raises(DirectoryInUse):
             force_new_cluster(cluster.path(2))
         await cluster.stop()
         removed = await asyncio.to_thread(force_new_cluster, cluster.path(2), options=OPTIONS)
         assert {member.raft_id for member in removed} == {1, 3}
         cluster.engines.clear()
-        survivor = cluster.make(2)
+        survivor = cluster.create(2)
         await survivor.start()
         assert cluster.machines[2].commands == [b"%d" % number for number in range(300)]
         assert [member.raft_id for member in survivor.status().members] == [2]
         assert survivor.status().removed_ids == {1, 3}
         await survivor.propose(b"alone", timeout_s=TIMEOUT_S)
-        back = cluster.make(3)
+        back = cluster.create(3)
         await back.start()
         with pytest.raises(Removed):
             await asyncio.wait_for(back.wait_stopped(), TIMEOUT_S)
@@ -64,11 +64,11 @@ def test_bootstrap_from_backup(tmp_path: Path) -> None:
     """A cluster bootstrapped from a backup has its state and continues its indexes and terms."""
 
     async def body() -> None:
-        folder = tmp_path / "raft"
-        found_cluster(folder, MEMBER, write_state=lambda stream: stream.write(b"one\ntwo\n"), index=700, term=12)
+        directory = tmp_path / "raft"
+        bootstrap_cluster(directory, MEMBER, write_state=lambda stream: stream.write(b"one\ntwo\n"), index=700, term=12)
         for number in range(2):
             machine = CountingMachine()
-            engine = ReplicatedEngine(folder, machine)
+            engine = ReplicatedEngine(directory, machine)
             await engine.start()
             assert machine.commands[:2] == [b"one", b"two"]
             applied = await engine.propose(b"%d" % number, timeout_s=TIMEOUT_S)

@@ -9,12 +9,12 @@ import grpc.aio
 import pytest
 
 from free_ports import free_ports
+from orch_manager.members.channels import consensus_channels
 from orch_proto import raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.engine import Member, MembershipAction, MembershipChange
 from orch_raft.limits import EngineOptions
-from orch_raft.storage import found_cluster, prepare_joiner
-from orch_raft.transport.client import mutual_channels
+from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from orch_rpc.identity import Identity, IdentitySource
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.tls_member import TlsMember
@@ -37,41 +37,41 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
 async def until(condition: Callable[[], bool], what: str) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_S):
-            while not condition():  # noqa: ASYNC110  # a test looks from outside
+            while not condition():  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.01)
             return
-    pytest.fail(f"in {TIMEOUT_S:g} s it did not come true that {what}")
+    pytest.fail(f"timed out after {TIMEOUT_S:g} s waiting until {what}")
 
 
 class Cluster:
     """Members by Raft ID. Node IDs are `node-<Raft ID>`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.authority = TestCluster()
         self.members: dict[int, TlsMember] = {}
         self.machines: dict[int, CountingMachine] = {}
         self.ports: dict[int, int] = {}
 
     def source(self, identity: Identity) -> IdentitySource:
-        folder = self.folder / f"identity-{identity.name}-{identity.role.value}"
-        return IdentitySource(store_with(folder, identity))
+        directory = self.directory / f"identity-{identity.name}-{identity.role.value}"
+        return IdentitySource(store_with(directory, identity))
 
     async def start(self, raft_id: int) -> TlsMember:
         source = self.source(self.authority.manager(f"node-{raft_id}"))
         port = self.ports.setdefault(raft_id, free_ports())
         self.machines[raft_id] = CountingMachine()
-        member = TlsMember(self.folder / f"raft-{raft_id}", source, port, self.machines[raft_id], OPTIONS)
+        member = TlsMember(self.directory / f"raft-{raft_id}", source, port, self.machines[raft_id], OPTIONS)
         self.members[raft_id] = member
         await member.start()
         return member
 
     async def grow(self, count: int) -> None:
         self.ports[1] = free_ports()
-        found_cluster(self.folder / "raft-1", Member(1, "node-1", f"127.0.0.1:{self.ports[1]}"))
+        bootstrap_cluster(self.directory / "raft-1", Member(1, "node-1", f"127.0.0.1:{self.ports[1]}"))
         leader = (await self.start(1)).engine
         for raft_id in range(2, count + 1):
-            prepare_joiner(self.folder / f"raft-{raft_id}", raft_id)
+            prepare_joiner(self.directory / f"raft-{raft_id}", raft_id)
             joiner = await self.start(raft_id)
             member = Member(raft_id, f"node-{raft_id}", joiner.address)
             await leader.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, member), timeout_s=TIMEOUT_S)
@@ -79,12 +79,12 @@ class Cluster:
             await leader.change_membership(MembershipChange(MembershipAction.PROMOTE, member), timeout_s=TIMEOUT_S)
 
     async def leader(self) -> TlsMember:
-        await until(lambda: any(m.engine._turns.standing.is_leader for m in self.members.values()), "one leads")
-        return next(member for member in self.members.values() if member.engine._turns.standing.is_leader)
+        await until(lambda: any(m.engine._loop.is_ready_leader for m in self.members.values()), "there is a leader")
+        return next(member for member in self.members.values() if member.engine._loop.is_ready_leader)
 
     async def agree(self) -> None:
         machines = list(self.machines.values())
-        await until(lambda: all(each.commands == machines[0].commands for each in machines), "all have the same")
+        await until(lambda: all(each.commands == machines[0].commands for each in machines), "all members agree")
 
     async def stop(self) -> None:
         for member in list(self.members.values()):
@@ -149,7 +149,7 @@ def test_impersonation_is_denied(tmp_path: Path) -> None:
         batch = raft_pb2.RaftMessageBatch(messages=[raft_pb2.RaftMessage(type=8, to=1, term=99, **{"from": 2})])
         chunk = raft_pb2.RaftSnapshotChunk(term=99, meta=raft_pb2.RaftSnapshotMeta(index=9, term=9), **{"from": 2})
         for identity in (cluster.authority.manager("node-9"), cluster.authority.worker("node-2")):
-            async with mutual_channels(cluster.source(identity))(address) as channel:
+            async with consensus_channels(cluster.source(identity))(address) as channel:
                 for method, message in ((RaftStub(channel).Stream, batch), (RaftStub(channel).Snapshot, chunk)):
                     # gRPC's client can report INTERNAL if the refusal arrives while it is still writing.
                     for _ in range(10):

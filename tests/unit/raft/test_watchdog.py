@@ -50,7 +50,7 @@ def test_three_stalls_trigger_transfer() -> None:
     assert clock.hands_over
     for _ in range(3):
         clock.tick(_STALL_S * 2)
-        assert not clock.hands_over, "it has just done so"
+        assert not clock.hands_over, "the last transfer was too recent"
     clock.wait(61)
     for _ in range(3):
         clock.tick(_STALL_S * 2)

@@ -3,12 +3,13 @@
 from pathlib import Path
 from typing import Any
 
+from orch_manager.members.channels import consensus_channels
 from orch_proto import raft_pb2
 from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import StateMachine
 from orch_raft.limits import EngineOptions
-from orch_raft.transport.client import GrpcTransport, mutual_channels
+from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc import servers, tls
 from orch_rpc.addresses import parse_address
@@ -36,7 +37,7 @@ class TlsMember:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         source: IdentitySource,
         port: int,
         machine: StateMachine,
@@ -44,8 +45,8 @@ class TlsMember:
     ) -> None:
         self.address = f"127.0.0.1:{port}"
         self.source = source
-        self.transport = GrpcTransport(mutual_channels(source), self.address)
-        self.engine = ReplicatedEngine(folder, machine, transport=self.transport, options=options)
+        self.transport = GrpcTransport(consensus_channels(source), self.address)
+        self.engine = ReplicatedEngine(directory, machine, transport=self.transport, options=options)
         self._server = servers.new_server()
 
     async def start(self, *extra_servicers: Any) -> None:

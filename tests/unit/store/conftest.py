@@ -10,7 +10,7 @@ from orch_manager.store.store import Store
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member
 from orch_raft.limits import EngineOptions
-from orch_raft.storage import found_cluster
+from orch_raft.storage import bootstrap_cluster
 
 
 class Clock:
@@ -57,5 +57,5 @@ class StoreBench:
 
 @pytest.fixture
 def bench(tmp_path: Path) -> StoreBench:
-    found_cluster(tmp_path / "raft", Member(1, "node-1"))
+    bootstrap_cluster(tmp_path / "raft", Member(1, "node-1"))
     return StoreBench(tmp_path / "raft")

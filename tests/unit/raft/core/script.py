@@ -35,7 +35,7 @@ from orch_raft.core.ready import Ready
 from orch_raft.engine import MembershipAction, MembershipChange, Suffrage
 from orch_raft.log.records import Entry, EntryKind
 from orch_raft.membership import decode_change
-from unit.raft.core.lab import Lab, member
+from unit.raft.core.harness import Network, member
 
 _ACTIONS = {
     "add": MembershipAction.ADD_LEARNER,
@@ -79,7 +79,7 @@ def render(blocks: list[Block]) -> str:
 
 def describe_entry(entry: Entry) -> str:
     """Formats an entry as index/term:content."""
-    if entry.kind is EntryKind.NEW_TERM:
+    if entry.kind is EntryKind.NO_OP:
         what = "new-term"
     elif entry.kind is EntryKind.MEMBERSHIP:
         change = decode_change(entry.data)
@@ -96,24 +96,24 @@ def describe_message(message: Message) -> str:
         case MessageKind.APPEND:
             words.append(f"after={message.index}/{message.log_term} commit={message.commit}")
             words.append(" ".join(describe_entry(entry) for entry in message.entries) or "nothing")
-        case MessageKind.APPEND_ANSWER if message.reject:
+        case MessageKind.APPEND_RESPONSE if message.reject:
             words.append(f"refuses={message.index} hint={message.hint_index}/{message.hint_term}")
-        case MessageKind.APPEND_ANSWER:
+        case MessageKind.APPEND_RESPONSE:
             words.append(f"has={message.index}")
         case MessageKind.PRE_VOTE | MessageKind.VOTE:
             words.append(f"last={message.index}/{message.log_term}" + (" transfer" if message.transfer else ""))
-        case MessageKind.PRE_VOTE_ANSWER | MessageKind.VOTE_ANSWER:
+        case MessageKind.PRE_VOTE_RESPONSE | MessageKind.VOTE_RESPONSE:
             words.append("no" if message.reject else "yes")
         case MessageKind.HEARTBEAT:
             words.append(f"commit={message.commit}")
         case MessageKind.SNAPSHOT if message.snapshot is not None:
             words.append(f"through={message.snapshot.index}/{message.snapshot.term}")
-        case MessageKind.READ_INDEX_ANSWER:
+        case MessageKind.READ_INDEX_RESPONSE:
             words.append("no" if message.reject else f"index={message.index}")
         case _:
             pass
     if message.context:
-        is_round = message.kind in {MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_ANSWER}
+        is_round = message.kind in {MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_RESPONSE}
         words.append(f"round={int.from_bytes(message.context, 'big')}" if is_round else message.context.decode())
     return " ".join(words)
 
@@ -122,9 +122,9 @@ class Script:
     """Runs commands and records their events."""
 
     def __init__(self) -> None:
-        self._lab = Lab([])
+        self._network = Network([])
         self._lines: list[str] = []
-        self._standing: dict[int, tuple[str, int]] = {}
+        self._soft_state: dict[int, tuple[str, int]] = {}
 
     def run(self, command: str) -> str:
         """Runs one command and returns its output."""
@@ -134,127 +134,128 @@ class Script:
         handler(*words)
         return "\n".join(self._lines)
 
-    def _say(self, line: object) -> None:
+    def _emit(self, line: object) -> None:
         self._lines.append(str(line))
 
     def _on_ready(self, raft_id: int, ready: Ready) -> None:
-        standing = (ready.role.value, ready.term)
-        if self._standing.get(raft_id) != standing:
-            self._standing[raft_id] = standing
-            self._say(f"{raft_id} is {ready.role.value} in term {ready.term}")
+        soft_state = (ready.role.value, ready.term)
+        if self._soft_state.get(raft_id) != soft_state:
+            self._soft_state[raft_id] = soft_state
+            self._emit(f"{raft_id} is {ready.role.value} in term {ready.term}")
         if ready.removed:
-            self._say(f"{raft_id} knows that it was removed")
+            self._emit(f"{raft_id} knows that it was removed")
         if ready.snapshot is not None:
-            self._say(f"{raft_id} installs snapshot {ready.snapshot.index}/{ready.snapshot.term}")
+            self._emit(f"{raft_id} installs snapshot {ready.snapshot.index}/{ready.snapshot.term}")
         if ready.must_sync and ready.hard_state is not None:
             state = ready.hard_state
-            self._say(f"{raft_id} writes term={state.term} vote={state.vote} commit={state.commit}")
+            self._emit(f"{raft_id} writes term={state.term} vote={state.vote} commit={state.commit}")
         if ready.entries:
-            self._say(f"{raft_id} writes {' '.join(describe_entry(entry) for entry in ready.entries)}")
+            self._emit(f"{raft_id} writes {' '.join(describe_entry(entry) for entry in ready.entries)}")
         if ready.committed:
-            self._say(f"{raft_id} applies {' '.join(describe_entry(entry) for entry in ready.committed)}")
+            self._emit(f"{raft_id} applies {' '.join(describe_entry(entry) for entry in ready.committed)}")
         for read in ready.reads:
-            self._say(f"{raft_id} may read {read.context.decode()} at {read.index}")
+            self._emit(f"{raft_id} may read {read.context.decode()} at {read.index}")
         for context in ready.refused_reads:
-            self._say(f"{raft_id} must ask again for {context.decode()}")
+            self._emit(f"{raft_id} must ask again for {context.decode()}")
 
     def _do_cluster(self, *words: str) -> None:
-        bounds = {name: int(value) for name, _, value in (word.partition("=") for word in words if "=" in word)}
-        leader = bounds.pop("led-by", 0)
+        limits = {name: int(value) for name, _, value in (word.partition("=") for word in words if "=" in word)}
+        leader = limits.pop("led-by", 0)
         plain = [word for word in words if "=" not in word]
         cut = plain.index("learner") if "learner" in plain else len(plain)
-        self._lab = Lab([int(word) for word in plain[:cut]], [int(word) for word in plain[cut + 1 :]], **bounds)
-        self._standing = {}
+        self._network = Network([int(word) for word in plain[:cut]], [int(word) for word in plain[cut + 1 :]], **limits)
+        self._soft_state = {}
         if leader:
-            self._lab.elect(leader)
-            self._standing = {
-                raft_id: (bench.node.role.value, bench.node.term) for raft_id, bench in self._lab.benches.items()
+            self._network.elect(leader)
+            self._soft_state = {
+                raft_id: (harness.node.role.value, harness.node.term)
+                for raft_id, harness in self._network.harnesses.items()
             }
-        self._lab.on_ready = self._on_ready
-        self._lab.on_message = lambda message: self._say(describe_message(message))
+        self._network.on_ready = self._on_ready
+        self._network.on_message = lambda message: self._emit(describe_message(message))
 
     def _do_join(self, raft_id: str) -> None:
-        self._lab.start(int(raft_id))
+        self._network.start(int(raft_id))
 
     def _do_campaign(self, raft_id: str) -> None:
-        self._lab[int(raft_id)].node.campaign()
-        self._lab.turn(int(raft_id))
+        self._network[int(raft_id)].node.campaign()
+        self._network.process(int(raft_id))
 
     def _do_tick(self, raft_id: str, times: str = "1") -> None:
         for _ in range(int(times)):
-            self._lab[int(raft_id)].node.tick()
-            self._lab.turn(int(raft_id))
+            self._network[int(raft_id)].node.tick()
+            self._network.process(int(raft_id))
 
     def _do_propose(self, raft_id: str, *data: str) -> None:
-        self._say(self._lab[int(raft_id)].node.propose([word.encode() for word in data]))
-        self._lab.turn(int(raft_id))
+        self._emit(self._network[int(raft_id)].node.propose([word.encode() for word in data]))
+        self._network.process(int(raft_id))
 
     def _do_change(self, raft_id: str, action: str, target: str) -> None:
         change = MembershipChange(_ACTIONS[action], member(int(target)))
-        self._say(self._lab[int(raft_id)].node.propose_membership(change))
-        self._lab.turn(int(raft_id))
+        self._emit(self._network[int(raft_id)].node.propose_membership(change))
+        self._network.process(int(raft_id))
 
     def _do_read(self, raft_id: str, name: str) -> None:
-        refused = self._lab[int(raft_id)].node.read_index(name.encode())
+        refused = self._network[int(raft_id)].node.read_index(name.encode())
         if refused:
-            self._say(refused)
-        self._lab.turn(int(raft_id))
+            self._emit(refused)
+        self._network.process(int(raft_id))
 
     def _do_transfer(self, raft_id: str, to: str) -> None:
-        refused = self._lab[int(raft_id)].node.transfer(int(to))
+        refused = self._network[int(raft_id)].node.transfer(int(to))
         if refused:
-            self._say(refused)
-        self._lab.turn(int(raft_id))
+            self._emit(refused)
+        self._network.process(int(raft_id))
 
     def _do_deliver(self, count: str = "") -> None:
-        self._lab.deliver(at_most=int(count) if count else None)
+        self._network.deliver(at_most=int(count) if count else None)
 
     def _do_drop(self) -> None:
-        for message in self._lab.queue:
-            self._say(f"lost: {describe_message(message)}")
-        self._lab.queue.clear()
+        for message in self._network.queue:
+            self._emit(f"lost: {describe_message(message)}")
+        self._network.queue.clear()
 
     def _do_cut(self, one: str, other: str) -> None:
-        self._lab.cut |= {(int(one), int(other)), (int(other), int(one))}
+        self._network.cut |= {(int(one), int(other)), (int(other), int(one))}
 
     def _do_isolate(self, raft_id: str) -> None:
-        self._lab.isolate(int(raft_id))
+        self._network.isolate(int(raft_id))
 
     def _do_heal(self) -> None:
-        self._lab.heal()
+        self._network.heal()
 
     def _do_hold(self, raft_id: str) -> None:
-        self._lab[int(raft_id)].hold_sync = True
+        self._network[int(raft_id)].hold_sync = True
 
     def _do_sync(self, raft_id: str) -> None:
-        self._lab[int(raft_id)].hold_sync = False
-        self._lab.sync(int(raft_id))
+        self._network[int(raft_id)].hold_sync = False
+        self._network.sync(int(raft_id))
 
     def _do_restart(self, raft_id: str) -> None:
-        self._lab.restart(int(raft_id))
-        self._standing.pop(int(raft_id), None)
-        self._lab.turn(int(raft_id))
+        self._network.restart(int(raft_id))
+        self._soft_state.pop(int(raft_id), None)
+        self._network.process(int(raft_id))
 
     def _do_snapshot(self, raft_id: str, keep: str = "0") -> None:
-        self._lab.snapshot(int(raft_id), int(keep))
+        self._network.snapshot(int(raft_id), int(keep))
 
     def _do_unreachable(self, raft_id: str, other: str) -> None:
-        self._lab[int(raft_id)].node.report_unreachable(int(other))
+        self._network[int(raft_id)].node.report_unreachable(int(other))
 
     def _do_state(self) -> None:
-        for raft_id, bench in sorted(self._lab.benches.items()):
-            node = bench.node
-            known = node.membership_in_force.members
+        for raft_id, harness in sorted(self._network.harnesses.items()):
+            node = harness.node
+            known = node._state.membership.members
             voters = ",".join(str(each.raft_id) for each in known if each.suffrage is Suffrage.VOTER)
             learners = ",".join(str(each.raft_id) for each in known if each.suffrage is Suffrage.LEARNER)
-            self._say(
+            self._emit(
                 f"{raft_id} {node.role.value} term={node.term} leader={node.leader_id} last={node.last_index} "
                 f"commit={node.commit_index} applied={node.applied_index} voters={voters or '-'}"
                 + (f" learners={learners}" if learners else "")
             )
 
     def _do_log(self, raft_id: str) -> None:
-        log = self._lab[int(raft_id)].node._state.log
-        self._say(f"snapshot {log.snapshot.index}/{log.snapshot.term}")
+        log = self._network[int(raft_id)].node._state.log
+        self._emit(f"snapshot {log.snapshot.index}/{log.snapshot.term}")
         for entry in log._entries:
-            self._say(describe_entry(entry))
+            self._emit(describe_entry(entry))

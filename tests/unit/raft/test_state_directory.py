@@ -6,22 +6,22 @@ from pathlib import Path
 import pytest
 
 from orch_raft.engine import Member, Observer
-from orch_raft.errors import AlreadyFounded, MemberFileCorrupt, NotFounded, SnapshotCorrupt
+from orch_raft.errors import AlreadyInitialised, MemberFileCorrupt, NotInitialised, SnapshotCorrupt
 from orch_raft.limits import EngineOptions
+from orch_raft.log.member_file import MemberFile, MemberPhase
 from orch_raft.log.records import Entry, EntryKind, HardState, ReceivedMark
 from orch_raft.membership import Membership, SnapshotMeta
 from orch_raft.storage import (
     RecoveredState,
     Storage,
-    found_cluster,
-    is_founded,
-    member_id,
+    bootstrap_cluster,
+    is_initialised,
     open_storage,
     prepare_joiner,
 )
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
-FOLDER = Path("/state/raft")
+DIRECTORY = Path("/state/raft")
 OPTIONS = EngineOptions(
     max_proposal_bytes=2048,
     max_batch_bytes=4096,
@@ -35,7 +35,12 @@ STATE = random.Random(50).randbytes(1000)
 
 
 def opened(disk: SimulatedDisk) -> tuple[Storage, RecoveredState]:
-    return open_storage(FOLDER, files=disk, options=OPTIONS, observer=Observer())
+    return open_storage(DIRECTORY, files=disk, options=OPTIONS, observer=Observer())
+
+
+def member_id(disk: SimulatedDisk) -> int | None:
+    member = MemberFile.read(disk, DIRECTORY / "member")
+    return member.raft_id if member is not None and member.phase is not MemberPhase.BOOTSTRAPPING else None
 
 
 def receive(storage: Storage, meta: SnapshotMeta = META, state: bytes = STATE) -> None:
@@ -50,24 +55,24 @@ def entry(index: int, term: int) -> Entry:
 
 
 def joiner(disk: SimulatedDisk) -> None:
-    prepare_joiner(FOLDER, 2, files=disk)
+    prepare_joiner(DIRECTORY, 2, files=disk)
 
 
 def member_with_a_long_log(disk: SimulatedDisk) -> None:
     """Creates a member whose log is longer than the test snapshot and conflicts with it."""
-    found_cluster(FOLDER, Member(2, "node-2"), files=disk)
+    bootstrap_cluster(DIRECTORY, Member(2, "node-2"), files=disk)
     storage, _ = opened(disk)
     storage.log.append([entry(index, 3) for index in range(2, 80)], HardState(3, 1, 1))
     storage.close()
 
 
 @pytest.mark.parametrize("begin", [joiner, member_with_a_long_log])
-def test_snapshot_installation_is_atomic(begin: object) -> None:
+def test_snapshot_installation_is_atomic(prepare: object) -> None:
     """A power loss during installation leaves either the old state or the complete snapshot."""
-    assert callable(begin)
+    assert callable(prepare)
     for at in range(1, 200):
         disk = SimulatedDisk()
-        begin(disk)
+        prepare(disk)
         storage, before = opened(disk)
         disk.operations.clear()
         disk.power_loss_at = at
@@ -87,13 +92,13 @@ def test_snapshot_installation_is_atomic(begin: object) -> None:
                 assert found.state.read() == STATE
                 assert found.log.entries in ((), (entry(51, 8),)) if not done else found.log.entries == (entry(51, 8),)
                 assert found.log.hard_state == HardState(8, 0, 50)
-                with pytest.raises(AlreadyFounded):
-                    prepare_joiner(FOLDER, 3, files=after)
+                with pytest.raises(AlreadyInitialised):
+                    prepare_joiner(DIRECTORY, 3, files=after)
             else:
                 assert not done
                 assert (found.snapshot, found.log) == (before.snapshot, before.log)
             assert storage.member.raft_id == 2
-            names = after.list(FOLDER / "snapshots")
+            names = after.list(DIRECTORY / "snapshots")
             assert all(name.endswith(".snap") for name in names)
             # A second power loss after the repair changes nothing.
             again, recovered = opened(after.after_power_loss(random.Random(seed)))
@@ -101,7 +106,7 @@ def test_snapshot_installation_is_atomic(begin: object) -> None:
             assert (recovered.snapshot, recovered.log) == (found.snapshot, found.log)
         if done:
             return
-    pytest.fail("the installation never came to its end")
+    pytest.fail("the installation never completed")
 
 
 def test_prepare_joiner_is_atomic() -> None:
@@ -109,23 +114,23 @@ def test_prepare_joiner_is_atomic() -> None:
     for at in range(1, 60):
         disk = SimulatedDisk(power_loss_at=at)
         try:
-            prepare_joiner(FOLDER, 2, files=disk)
+            prepare_joiner(DIRECTORY, 2, files=disk)
         except PowerLossError:
             done = False
         else:
             done = True
         for seed in range(6):
             after = disk.after_power_loss(random.Random(f"{at} {seed}"))
-            if not is_founded(FOLDER, after):
+            if not is_initialised(DIRECTORY, after):
                 assert not done
-                prepare_joiner(FOLDER, 2, files=after)
-            assert member_id(FOLDER, after) == 2
+                prepare_joiner(DIRECTORY, 2, files=after)
+            assert member_id(after) == 2
             storage, found = opened(after)
             storage.close()
             assert found.snapshot == SnapshotMeta(0, 0, Membership(()))
         if done:
             return
-    pytest.fail("the preparation never came to its end")
+    pytest.fail("the preparation never completed")
 
 
 def test_unused_snapshot_is_removed() -> None:
@@ -138,7 +143,7 @@ def test_unused_snapshot_is_removed() -> None:
     storage.close()
     storage, found = opened(disk)
     assert (found.snapshot, found.log) == (before.snapshot, before.log)
-    assert disk.list(FOLDER / "snapshots") == ["0000000000000001-0000000000000001.snap"]
+    assert disk.list(DIRECTORY / "snapshots") == ["0000000000000001-0000000000000001.snap"]
     receive(storage)
     storage.snapshots.discard_received(50, 7)
     assert not storage.snapshots.has_received(50, 7)
@@ -164,9 +169,9 @@ def test_wiped_member_is_refused() -> None:
     receive(storage)
     storage.install_received(META, HardState(8, 0, 50))
     storage.close()
-    for folder in ("log", "snapshots"):
-        for name in disk.list(FOLDER / folder):
-            disk.remove(FOLDER / folder / name)
+    for directory in ("log", "snapshots"):
+        for name in disk.list(DIRECTORY / directory):
+            disk.remove(DIRECTORY / directory / name)
     with pytest.raises(SnapshotCorrupt, match="this member had a snapshot"):
         opened(disk)
 
@@ -175,34 +180,34 @@ def test_corrupt_member_file_is_refused() -> None:
     """A bit flip in the member file never produces a wrong ID."""
     disk = SimulatedDisk()
     joiner(disk)
-    whole = bytes(disk.inode(FOLDER / "member").content)
+    whole = bytes(disk.inode(DIRECTORY / "member").content)
     for bit in range((len(whole) - 1) * 8):
         content = bytearray(whole)
         content[bit // 8] ^= 1 << bit % 8
-        disk.inode(FOLDER / "member").content[:] = content
+        disk.inode(DIRECTORY / "member").content[:] = content
         try:
-            found = member_id(FOLDER, disk)
+            found = member_id(disk)
         except MemberFileCorrupt as error:
-            assert "member" in str(error)  # noqa: PT017  # damage is not found by every flip
+            assert "member" in str(error)  # noqa: PT017  # some flips are harmless
         else:
-            assert found == 2, "a bit that says nothing: kind of a space, case of a digit"
+            assert found == 2, "only changes to case or whitespace may be accepted"
 
 
 def test_legacy_directory_is_upgraded() -> None:
     """A single-manager directory without a member file is opened and given one."""
     disk = SimulatedDisk()
     member_with_a_long_log(disk)
-    disk.remove(FOLDER / "member")
-    assert is_founded(FOLDER, disk)
+    disk.remove(DIRECTORY / "member")
+    assert is_initialised(DIRECTORY, disk)
     storage, _ = opened(disk)
     assert storage.member.raft_id == 2
     storage.close()
-    assert member_id(FOLDER, disk) == 2
+    assert member_id(disk) == 2
 
 
 def test_empty_directory_is_refused() -> None:
     """An empty directory is treated as neither a new cluster nor a joining member."""
     disk = SimulatedDisk()
-    disk.make_folder(FOLDER)
-    with pytest.raises(NotFounded):
+    disk.create_directory(DIRECTORY)
+    with pytest.raises(NotInitialised):
         opened(disk)

@@ -101,11 +101,11 @@ class HeldFiles(OsFiles):
         self.gate.clear()
 
 
-class Bench:
+class EngineHarness:
     """Creates engines for a bootstrapped directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.files = HeldFiles()
         self.recorder = Recorder()
         self.machine = CountingMachine()
@@ -113,4 +113,4 @@ class Bench:
     def engine(self, options: EngineOptions | None = None) -> ReplicatedEngine:
         """Returns a new engine with a new state machine."""
         self.machine = CountingMachine()
-        return ReplicatedEngine(self.folder, self.machine, options=options, observer=self.recorder, files=self.files)
+        return ReplicatedEngine(self.directory, self.machine, options=options, observer=self.recorder, files=self.files)

@@ -13,10 +13,10 @@ def handle_append(state: MemberState, message: Message) -> None:
         _accept(state, message.sender, log.commit)
         return
     if not log.matches(message.index, message.log_term):
-        hint_index, hint_term = log.last_possible_match(min(message.index, log.last_index), message.log_term)
+        hint_index, hint_term = log.find_conflict_by_term(min(message.index, log.last_index), message.log_term)
         state.send(
             Message(
-                MessageKind.APPEND_ANSWER,
+                MessageKind.APPEND_RESPONSE,
                 state.raft_id,
                 message.sender,
                 state.term,
@@ -45,20 +45,20 @@ def _accept(state: MemberState, leader_id: int, index: int) -> None:
     if after_sync:
         last = after_sync[-1]
         if (
-            last.kind is MessageKind.APPEND_ANSWER
+            last.kind is MessageKind.APPEND_RESPONSE
             and last.to == leader_id
             and last.term == state.term
             and last.index <= index
         ):
             after_sync.pop()
-    state.send_after_sync(Message(MessageKind.APPEND_ANSWER, state.raft_id, leader_id, state.term, index=index))
+    state.send_after_sync(Message(MessageKind.APPEND_RESPONSE, state.raft_id, leader_id, state.term, index=index))
 
 
 def handle_heartbeat(state: MemberState, message: Message) -> None:
     """Adopts the commit index, which the leader has capped at this follower's match index."""
     state.log.commit_to(message.commit)
     state.send(
-        Message(MessageKind.HEARTBEAT_ANSWER, state.raft_id, message.sender, state.term, context=message.context)
+        Message(MessageKind.HEARTBEAT_RESPONSE, state.raft_id, message.sender, state.term, context=message.context)
     )
 
 

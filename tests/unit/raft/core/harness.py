@@ -14,8 +14,8 @@ from orch_raft.log.records import Entry, EntryKind, HardState
 from orch_raft.membership import Membership, SnapshotMeta
 
 #: Position of the bootstrap snapshot.
-FOUNDING_INDEX = 1
-FOUNDING_TERM = 1
+BOOTSTRAP_INDEX = 1
+BOOTSTRAP_TERM = 1
 
 
 def member(raft_id: int, suffrage: Suffrage = Suffrage.VOTER) -> Member:
@@ -31,9 +31,9 @@ def members(voters: Iterable[int], learners: Iterable[int] = (), removed: Iterab
     )
 
 
-def founding(voters: Iterable[int], learners: Iterable[int] = ()) -> SnapshotMeta:
+def bootstrap_snapshot(voters: Iterable[int], learners: Iterable[int] = ()) -> SnapshotMeta:
     """Returns the bootstrap snapshot for the given members."""
-    return SnapshotMeta(FOUNDING_INDEX, FOUNDING_TERM, members(voters, learners))
+    return SnapshotMeta(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, members(voters, learners))
 
 
 def command(index: int, term: int, data: bytes = b"") -> Entry:
@@ -45,7 +45,7 @@ def command(index: int, term: int, data: bytes = b"") -> Entry:
 class Disk:
     """The synced state of a member."""
 
-    hard_state: HardState = field(default_factory=lambda: HardState(FOUNDING_TERM, 0, FOUNDING_INDEX))
+    hard_state: HardState = field(default_factory=lambda: HardState(BOOTSTRAP_TERM, 0, BOOTSTRAP_INDEX))
     snapshot: SnapshotMeta = NO_SNAPSHOT
     entries: list[Entry] = field(default_factory=list)
 
@@ -64,14 +64,14 @@ class Disk:
         return Recovered(self.hard_state, self.snapshot, list(self.entries))
 
 
-class Bench:
+class NodeHarness:
     """One core with a manually operated driver."""
 
-    def __init__(self, disk: Disk, raft_id: int, seed: int = 0, **bounds: Any) -> None:
-        bounds.setdefault("lazy_commit", False)
+    def __init__(self, disk: Disk, raft_id: int, seed: int = 0, **limits: Any) -> None:
+        limits.setdefault("lazy_commit", False)
         self.disk = disk
         self.raft_id = raft_id
-        self.node = RaftNode(CoreConfig(raft_id, **bounds), disk.recovered(), random.Random(raft_id + seed))
+        self.node = RaftNode(CoreConfig(raft_id, **limits), disk.recovered(), random.Random(raft_id + seed))
         self.unsynced: list[Ready] = []
         self.applied: list[Entry] = []
         self.reads: dict[bytes, int] = {}
@@ -80,14 +80,14 @@ class Bench:
         self.hold_apply = False
         self._unapplied = 0
 
-    def turn(self, trace: Callable[[Ready], None] | None = None) -> list[Message]:
+    def process(self, trace: Callable[[Ready], None] | None = None) -> list[Message]:
         """Processes all Readys and returns the outgoing messages."""
-        leaving: list[Message] = []
+        outgoing: list[Message] = []
         while self.node.has_ready():
             ready = self.node.ready()
             if trace:
                 trace(ready)
-            leaving += ready.messages
+            outgoing += ready.messages
             self.unsynced.append(ready)
             if ready.committed:
                 self.applied += ready.committed
@@ -96,23 +96,23 @@ class Bench:
                 self.reads[read.context] = read.index
             self.refused_reads += ready.refused_reads
             if not self.hold_sync:
-                leaving += self.sync()
+                outgoing += self.sync()
             if not self.hold_apply:
                 self.apply()
-        return leaving
+        return outgoing
 
     def sync(self) -> list[Message]:
         """Syncs pending writes and returns the messages that waited for them."""
-        leaving: list[Message] = []
+        outgoing: list[Message] = []
         for ready in self.unsynced:
             self.disk.write(ready)
             if ready.snapshot is not None:
                 self.applied.clear()
                 self.node.snapshot_persisted(ready.snapshot)
             self.node.persisted(ready)
-            leaving += ready.messages_after_sync
+            outgoing += ready.messages_after_sync
         self.unsynced.clear()
-        return leaving
+        return outgoing
 
     def apply(self) -> None:
         """Reports all committed entries as applied."""
@@ -122,125 +122,125 @@ class Bench:
     def step(self, kind: MessageKind, sender: int, term: int, **rest: Any) -> list[Message]:
         """Steps a handcrafted message and returns the outgoing messages."""
         self.node.step(Message(kind, sender, self.raft_id, term, **rest))
-        return self.turn()
+        return self.process()
 
 
-def lone(
+def single_node(
     voters: Sequence[int],
     *,
     learners: Sequence[int] = (),
     entries: Sequence[Entry] = (),
     hard_state: HardState | None = None,
     raft_id: int = 1,
-    **bounds: Any,
-) -> Bench:
+    **limits: Any,
+) -> NodeHarness:
     """Returns one member of a cluster. The test plays the other members."""
-    term = entries[-1].term if entries else FOUNDING_TERM
-    return Bench(
-        Disk(hard_state or HardState(term, 0, FOUNDING_INDEX), founding(voters, learners), list(entries)),
+    term = entries[-1].term if entries else BOOTSTRAP_TERM
+    return NodeHarness(
+        Disk(hard_state or HardState(term, 0, BOOTSTRAP_INDEX), bootstrap_snapshot(voters, learners), list(entries)),
         raft_id,
-        **bounds,
+        **limits,
     )
 
 
-def elect(bench: Bench, voters: Sequence[int]) -> list[Message]:
+def elect(harness: NodeHarness, voters: Sequence[int]) -> list[Message]:
     """Elects a member by faking the votes, and returns its first messages as leader."""
-    bench.node.campaign()
-    bench.turn()
+    harness.node.campaign()
+    harness.process()
     for voter in voters:
-        if bench.node.role is Role.PRE_CANDIDATE and voter != bench.raft_id:
-            bench.step(MessageKind.PRE_VOTE_ANSWER, voter, bench.node.term + 1)
-    left: list[Message] = []
+        if harness.node.role is Role.PRE_CANDIDATE and voter != harness.raft_id:
+            harness.step(MessageKind.PRE_VOTE_RESPONSE, voter, harness.node.term + 1)
+    sent: list[Message] = []
     for voter in voters:
-        if bench.node.role is Role.CANDIDATE and voter != bench.raft_id:
-            left += bench.step(MessageKind.VOTE_ANSWER, voter, bench.node.term)
-    assert bench.node.role is Role.LEADER
-    return left
+        if harness.node.role is Role.CANDIDATE and voter != harness.raft_id:
+            sent += harness.step(MessageKind.VOTE_RESPONSE, voter, harness.node.term)
+    assert harness.node.role is Role.LEADER
+    return sent
 
 
-def acknowledge(bench: Bench, *followers: int, index: int | None = None) -> list[Message]:
+def acknowledge(harness: NodeHarness, *followers: int, index: int | None = None) -> list[Message]:
     """Fakes acknowledgements of `index`, by default the last index, from the given followers."""
-    left: list[Message] = []
+    sent: list[Message] = []
     for follower in followers:
-        left += bench.step(
-            MessageKind.APPEND_ANSWER,
+        sent += harness.step(
+            MessageKind.APPEND_RESPONSE,
             follower,
-            bench.node.term,
-            index=bench.node.last_index if index is None else index,
+            harness.node.term,
+            index=harness.node.last_index if index is None else index,
         )
-    return left
+    return sent
 
 
-class Lab:
+class Network:
     """Several members and the network between them."""
 
-    def __init__(self, voters: Sequence[int], learners: Sequence[int] = (), **bounds: Any) -> None:
-        self.bounds = bounds
-        self.benches: dict[int, Bench] = {}
+    def __init__(self, voters: Sequence[int], learners: Sequence[int] = (), **limits: Any) -> None:
+        self.limits = limits
+        self.harnesses: dict[int, NodeHarness] = {}
         self.queue: list[Message] = []
         self.cut: set[tuple[int, int]] = set()
         self.on_message: Callable[[Message], None] | None = None
         self.on_ready: Callable[[int, Ready], None] | None = None
         for raft_id in (*voters, *learners):
-            self.start(raft_id, Disk(snapshot=founding(voters, learners)))
+            self.start(raft_id, Disk(snapshot=bootstrap_snapshot(voters, learners)))
 
-    def __getitem__(self, raft_id: int) -> Bench:
-        return self.benches[raft_id]
+    def __getitem__(self, raft_id: int) -> NodeHarness:
+        return self.harnesses[raft_id]
 
     def start(self, raft_id: int, disk: Disk | None = None) -> None:
         """Starts a member, by default with an empty disk."""
         joiner = Disk(hard_state=HardState())
-        self.benches[raft_id] = Bench(disk or joiner, raft_id, **self.bounds)
+        self.harnesses[raft_id] = NodeHarness(disk or joiner, raft_id, **self.limits)
 
     def restart(self, raft_id: int) -> None:
         """Restarts a member from its synced state."""
-        self.start(raft_id, self.benches[raft_id].disk)
+        self.start(raft_id, self.harnesses[raft_id].disk)
 
-    def turn(self, raft_id: int) -> None:
+    def process(self, raft_id: int) -> None:
         """Processes a member's Readys."""
-        bench = self.benches[raft_id]
+        harness = self.harnesses[raft_id]
         trace = self.on_ready
-        self.queue += bench.turn((lambda ready: trace(raft_id, ready)) if trace else None)
+        self.queue += harness.process((lambda ready: trace(raft_id, ready)) if trace else None)
 
     def sync(self, raft_id: int) -> None:
         """Completes a held sync."""
-        self.queue += self.benches[raft_id].sync()
-        self.turn(raft_id)
+        self.queue += self.harnesses[raft_id].sync()
+        self.process(raft_id)
 
     def deliver(self, *, at_most: int | None = None) -> None:
         """Delivers messages until none are left or `at_most` have been delivered."""
         arrived = 0
-        for raft_id in sorted(self.benches):
-            self.turn(raft_id)
+        for raft_id in sorted(self.harnesses):
+            self.process(raft_id)
         while self.queue and arrived != at_most:
             message = self.queue.pop(0)
-            if (message.sender, message.to) in self.cut or message.to not in self.benches:
+            if (message.sender, message.to) in self.cut or message.to not in self.harnesses:
                 continue
             arrived += 1
-            assert arrived < 10_000, "the members never come to rest"
+            assert arrived < 10_000, "the members never stop sending"
             if self.on_message:
                 self.on_message(message)
-            self._hand_over(message)
+            self._deliver_one(message)
 
     def deliver_until(self, reached: Callable[[], bool]) -> None:
         """Delivers messages one at a time until a condition holds."""
         while not reached():
-            assert self.queue or any(bench.node.has_ready() for bench in self.benches.values()), (
-                "it never comes to that"
+            assert self.queue or any(harness.node.has_ready() for harness in self.harnesses.values()), (
+                "the condition was never met"
             )
             self.deliver(at_most=1)
 
-    def _hand_over(self, message: Message) -> None:
+    def _deliver_one(self, message: Message) -> None:
         if message.kind is MessageKind.SNAPSHOT:
-            sender = self.benches[message.sender]
+            sender = self.harnesses[message.sender]
             message = replace(message, snapshot=sender.node._state.log.snapshot)
             sender.node.report_snapshot(message.to, ok=True)
-        self.benches[message.to].node.step(message)
-        self.turn(message.to)
+        self.harnesses[message.to].node.step(message)
+        self.process(message.to)
 
     def isolate(self, raft_id: int) -> None:
         """Cuts all links to and from a member."""
-        for other in self.benches:
+        for other in self.harnesses:
             self.cut |= {(raft_id, other), (other, raft_id)}
 
     def heal(self) -> None:
@@ -250,37 +250,37 @@ class Lab:
     def tick(self, ticks: int, *raft_ids: int) -> None:
         """Advances time, delivering messages after each tick."""
         for _ in range(ticks):
-            for raft_id in raft_ids or sorted(self.benches):
-                self.benches[raft_id].node.tick()
-                self.turn(raft_id)
+            for raft_id in raft_ids or sorted(self.harnesses):
+                self.harnesses[raft_id].node.tick()
+                self.process(raft_id)
             self.deliver()
 
     def elect(self, raft_id: int) -> None:
         """Makes a member the leader."""
-        self.benches[raft_id].node.campaign()
+        self.harnesses[raft_id].node.campaign()
         self.deliver()
-        assert self.benches[raft_id].node.role is Role.LEADER
+        assert self.harnesses[raft_id].node.role is Role.LEADER
 
     def propose(self, raft_id: int, *data: bytes) -> Proposed:
         """Proposes commands and delivers the resulting messages."""
-        proposed = self.benches[raft_id].node.propose(data)
+        proposed = self.harnesses[raft_id].node.propose(data)
         assert isinstance(proposed, Proposed), str(proposed)
         self.deliver()
         return proposed
 
     def snapshot(self, raft_id: int, keep: int = 0) -> None:
         """Snapshots a member at its applied index and compacts its log."""
-        bench = self.benches[raft_id]
-        node = bench.node
+        harness = self.harnesses[raft_id]
+        node = harness.node
         term = node._state.log.term(node.applied_index)
         assert term is not None
         meta = SnapshotMeta(node.applied_index, term, node.membership)
-        bench.disk.snapshot = meta
-        bench.disk.entries = [entry for entry in bench.disk.entries if entry.index > meta.index - keep]
+        harness.disk.snapshot = meta
+        harness.disk.entries = [entry for entry in harness.disk.entries if entry.index > meta.index - keep]
         node.snapshot_taken(meta)
         node.compacted(meta.index - keep + 1)
 
     def leader(self) -> int:
         """Returns the ID of the leader with the highest term."""
-        leaders = [bench for bench in self.benches.values() if bench.node.role is Role.LEADER]
-        return max(leaders, key=lambda bench: bench.node.term).raft_id
+        leaders = [harness for harness in self.harnesses.values() if harness.node.role is Role.LEADER]
+        return max(leaders, key=lambda harness: harness.node.term).raft_id

@@ -14,7 +14,7 @@ from orch_raft.core.messages import Message
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import Ready
 from orch_raft.engine import SnapshotInstaller
-from orch_raft.errors import EngineDefect, FatalError
+from orch_raft.errors import FatalError, InternalEngineError
 from orch_raft.log.records import Entry, HardState
 from orch_raft.log_worker import LogWorker
 from orch_raft.membership import SnapshotMeta
@@ -24,11 +24,11 @@ from orch_raft.storage import Storage
 _BRIEF_BYTES = 16 * 1024
 
 
-class WritingEvents(Protocol):
+class LogWriterEvents(Protocol):
     """The log writer's callbacks. All run on the event loop."""
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member is the leader."""
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -50,7 +50,7 @@ class WritingEvents(Protocol):
         """Reports a disk failure or an internal error."""
 
 
-class LogWriting:
+class LogWriter:
     """Writes the core's Readys to storage in order.
 
     Args:
@@ -63,7 +63,7 @@ class LogWriting:
         core: RaftNode,
         storage: Storage,
         disk: LogWorker,
-        events: WritingEvents,
+        events: LogWriterEvents,
         restore: Callable[[Any], SnapshotInstaller],
         *,
         synced_index: int,
@@ -86,14 +86,14 @@ class LogWriting:
         if ready.must_sync or self._writing or self._waiting:
             self._waiting.append(ready)
         else:
-            self._settle_unsynced(ready)
+            self._complete_without_sync(ready)
 
     def write_next(self) -> None:
         """Starts writing the next batch unless a write is in progress."""
         if self._writing:
             return
         while self._waiting and not self._waiting[0].must_sync:
-            self._settle_unsynced(self._waiting.popleft())
+            self._complete_without_sync(self._waiting.popleft())
         if not self._waiting:
             self._idle.set()
             return
@@ -122,7 +122,7 @@ class LogWriting:
             self._idle.clear()
             await self._idle.wait()
 
-    async def write_last(self) -> None:
+    async def flush(self) -> None:
         """Writes any deferred hard state before shutdown.
 
         Raises:
@@ -139,14 +139,14 @@ class LogWriting:
 
     def _append(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
         append = partial(self._storage.log.append, entries, hard_state)
-        if self._events.leads:
+        if self._events.is_leader:
             # Let the messages to the followers go out first: their writes are usually on the critical path.
             asyncio.get_running_loop().call_soon(self._disk.submit, append, self._written)
         else:
             brief = sum(len(entry.data) for entry in entries) <= _BRIEF_BYTES
             self._disk.submit(append, self._written, brief=brief)
 
-    def _settle_unsynced(self, ready: Ready) -> None:
+    def _complete_without_sync(self, ready: Ready) -> None:
         """Completes a Ready that needs no sync, deferring its hard state to the next batch."""
         self._unsynced_hard_state = ready.hard_state or self._unsynced_hard_state
         self._core.persisted(ready)
@@ -191,5 +191,5 @@ class LogWriting:
             return False
         if error is None:
             return True
-        self._events.fail(error if isinstance(error, FatalError) else EngineDefect(error))
+        self._events.fail(error if isinstance(error, FatalError) else InternalEngineError(error))
         return False

@@ -9,31 +9,31 @@ import pytest
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import LeadershipChange, Member, MembershipAction, MembershipChange, Observer, Role
 from orch_raft.errors import (
-    AlreadyFounded,
+    AlreadyInitialised,
     ApplyFailed,
     DataKeyError,
+    DirectoryInUse,
     DurabilityLost,
     EngineStopped,
-    FolderInUse,
     MembershipError,
-    NotFounded,
+    NotInitialised,
     ProposalOutcomeUnknown,
     ProposalQueueFull,
     ProposalTooLarge,
     SnapshotCorrupt,
 )
 from orch_raft.limits import EngineOptions
-from orch_raft.storage import found_cluster, is_founded, open_storage
+from orch_raft.storage import bootstrap_cluster, is_initialised, open_storage
 from unit.raft.counting_machine import CountingMachine
-from unit.raft.engine_bench import TIMEOUT_S, Bench
+from unit.raft.engine_harness import TIMEOUT_S, EngineHarness
 
 MEMBER = Member(0x5EED, "node-1", "192.0.2.1:2377")
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Bench:
-    found_cluster(tmp_path / "raft", MEMBER)
-    return Bench(tmp_path / "raft")
+def harness(tmp_path: Path) -> EngineHarness:
+    bootstrap_cluster(tmp_path / "raft", MEMBER)
+    return EngineHarness(tmp_path / "raft")
 
 
 def run(body: Callable[[], Awaitable[None]]) -> None:
@@ -44,11 +44,11 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
-def test_an_acknowledged_proposal_is_applied_and_survives_a_restart(bench: Bench) -> None:
+def test_an_acknowledged_proposal_is_applied_and_survives_a_restart(harness: EngineHarness) -> None:
     """A proposal returns its index, term and result, and is replayed after a restart."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         first = await engine.propose(b"one", timeout_s=TIMEOUT_S)
         second = await engine.propose(b"two", timeout_s=TIMEOUT_S)
@@ -56,10 +56,10 @@ def test_an_acknowledged_proposal_is_applied_and_survives_a_restart(bench: Bench
         assert second.index == first.index + 1
         assert first.term == second.term == engine.status().term
         await engine.stop()
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        assert bench.machine.commands == [b"one", b"two"]
-        assert bench.machine.indexes == [first.index, second.index]
+        assert harness.machine.commands == [b"one", b"two"]
+        assert harness.machine.indexes == [first.index, second.index]
         assert engine.status().term > first.term
         third = await engine.propose(b"three", timeout_s=TIMEOUT_S)
         assert third.index > second.index
@@ -68,60 +68,60 @@ def test_an_acknowledged_proposal_is_applied_and_survives_a_restart(bench: Bench
     run(body)
 
 
-def test_many_writers_share_a_sync(bench: Bench) -> None:
+def test_many_writers_share_a_sync(harness: EngineHarness) -> None:
     """Proposals that arrive during a sync are written as one batch, in order."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        bench.files.hold()
+        harness.files.hold()
         first = asyncio.create_task(engine.propose(b"first", timeout_s=TIMEOUT_S))
-        await bench.files.wait_syncing()
+        await harness.files.wait_syncing()
         rest = [asyncio.create_task(engine.propose(b"%d" % n, timeout_s=TIMEOUT_S)) for n in range(200)]
         await asyncio.sleep(0)
-        bench.recorder.batches.clear()
-        bench.files.gate.set()
+        harness.recorder.batches.clear()
+        harness.files.gate.set()
         await asyncio.gather(first, *rest)
-        assert bench.recorder.batches == [1, 200]
-        assert bench.machine.commands == [b"first", *(b"%d" % n for n in range(200))]
+        assert harness.recorder.batches == [1, 200]
+        assert harness.machine.commands == [b"first", *(b"%d" % n for n in range(200))]
         await engine.stop()
 
     run(body)
 
 
-def test_nothing_is_acknowledged_before_its_sync(bench: Bench) -> None:
+def test_nothing_is_acknowledged_before_its_sync(harness: EngineHarness) -> None:
     """A proposal is neither acknowledged nor applied until its sync completes."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        bench.files.hold()
+        harness.files.hold()
         proposal = asyncio.create_task(engine.propose(b"one", timeout_s=TIMEOUT_S))
-        await bench.files.wait_syncing()
+        await harness.files.wait_syncing()
         assert not proposal.done()
-        assert bench.machine.commands == []
-        bench.files.gate.set()
+        assert harness.machine.commands == []
+        harness.files.gate.set()
         await proposal
-        assert bench.machine.commands == [b"one"]
+        assert harness.machine.commands == [b"one"]
         await engine.stop()
 
     run(body)
 
 
-def test_a_failed_sync_stops_the_engine(bench: Bench) -> None:
+def test_a_failed_sync_stops_the_engine(harness: EngineHarness) -> None:
     """A failed sync is fatal: the current write has an unknown outcome and later ones are refused."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         await engine.propose(b"kept", timeout_s=TIMEOUT_S)
-        bench.files.hold()
+        harness.files.hold()
         in_flight = asyncio.create_task(engine.propose(b"lost?", timeout_s=TIMEOUT_S))
-        await bench.files.wait_syncing()
+        await harness.files.wait_syncing()
         waiting = asyncio.create_task(engine.propose(b"never", timeout_s=TIMEOUT_S))
         await asyncio.sleep(0)
-        bench.files.broken = True
-        bench.files.gate.set()
+        harness.files.broken = True
+        harness.files.gate.set()
         with pytest.raises(ProposalOutcomeUnknown):
             await in_flight
         with pytest.raises(EngineStopped):
@@ -133,85 +133,85 @@ def test_a_failed_sync_stops_the_engine(bench: Bench) -> None:
         with pytest.raises(DurabilityLost):
             await engine.wait_stopped()
         assert engine.status().role is Role.FAILED
-        assert bench.machine.commands == [b"kept"]
+        assert harness.machine.commands == [b"kept"]
         await engine.stop()
-        bench.files.broken = False
-        engine = bench.engine()
+        harness.files.broken = False
+        engine = harness.engine()
         await engine.start()
-        assert bench.machine.commands[0] == b"kept"
-        assert b"never" not in bench.machine.commands
+        assert harness.machine.commands[0] == b"kept"
+        assert b"never" not in harness.machine.commands
         await engine.stop()
 
     run(body)
 
 
-def test_timeout_has_unknown_outcome(bench: Bench) -> None:
+def test_timeout_has_unknown_outcome(harness: EngineHarness) -> None:
     """A proposal that times out has an unknown outcome and may still be applied."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        bench.files.hold()
-        with pytest.raises(ProposalOutcomeUnknown, match="read the state before repeating it"):
+        harness.files.hold()
+        with pytest.raises(ProposalOutcomeUnknown, match="check the state before retrying"):
             await engine.propose(b"slow", timeout_s=0.05)
-        bench.files.gate.set()
+        harness.files.gate.set()
         await engine.propose(b"next", timeout_s=TIMEOUT_S)
-        assert bench.machine.commands == [b"slow", b"next"]
-        assert bench.recorder.failures == ["ProposalOutcomeUnknown"]
+        assert harness.machine.commands == [b"slow", b"next"]
+        assert harness.recorder.failures == ["ProposalOutcomeUnknown"]
         await engine.stop()
 
     run(body)
 
 
-def test_cancelled_proposal_is_dropped(bench: Bench) -> None:
+def test_cancelled_proposal_is_dropped(harness: EngineHarness) -> None:
     """A proposal cancelled while it is queued is never written."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        bench.files.hold()
+        harness.files.hold()
         first = asyncio.create_task(engine.propose(b"first", timeout_s=TIMEOUT_S))
-        await bench.files.wait_syncing()
+        await harness.files.wait_syncing()
         second = asyncio.create_task(engine.propose(b"second", timeout_s=TIMEOUT_S))
         await asyncio.sleep(0)
         second.cancel()
-        bench.files.gate.set()
+        harness.files.gate.set()
         await first
         await engine.propose(b"third", timeout_s=TIMEOUT_S)
-        assert bench.machine.commands == [b"first", b"third"]
+        assert harness.machine.commands == [b"first", b"third"]
         await engine.stop()
 
     run(body)
 
 
-def test_proposal_limits(bench: Bench) -> None:
+def test_proposal_limits(harness: EngineHarness) -> None:
     """Proposals beyond the size or queue limit are refused."""
 
     async def body() -> None:
-        engine = bench.engine(EngineOptions(max_waiting_proposals=3))
+        engine = harness.engine(EngineOptions(max_waiting_proposals=3))
         await engine.start()
-        with pytest.raises(ProposalTooLarge, match="at most 1572864 bytes"):
+        with pytest.raises(ProposalTooLarge, match="the limit is 1572864 bytes"):
             await engine.propose(bytes(1_572_865), timeout_s=TIMEOUT_S)
         assert (await engine.propose(bytes(1_572_864), timeout_s=TIMEOUT_S)).result == 1
-        bench.files.hold()
+        harness.files.hold()
         tasks = [asyncio.create_task(engine.propose(b"x", timeout_s=TIMEOUT_S))]
-        await bench.files.wait_syncing()
+        await harness.files.wait_syncing()
         tasks += [asyncio.create_task(engine.propose(b"x", timeout_s=TIMEOUT_S)) for _ in range(3)]
         await asyncio.sleep(0)
         with pytest.raises(ProposalQueueFull):
             await engine.propose(b"x", timeout_s=TIMEOUT_S)
-        bench.files.gate.set()
+        harness.files.gate.set()
         await asyncio.gather(*tasks)
         await engine.stop()
 
     run(body)
 
 
-def test_a_state_machine_that_raises_stops_the_engine(bench: Bench) -> None:
+def test_a_state_machine_that_raises_stops_the_engine(harness: EngineHarness) -> None:
     """An entry that cannot be applied is fatal, because skipping it would make members diverge."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         with pytest.raises(ProposalOutcomeUnknown):
             await engine.propose(b"poison", timeout_s=TIMEOUT_S)
@@ -219,26 +219,26 @@ def test_a_state_machine_that_raises_stops_the_engine(bench: Bench) -> None:
             await engine.wait_stopped()
         await engine.stop()
         with pytest.raises(ApplyFailed):
-            await bench.engine().start()
+            await harness.engine().start()
 
     run(body)
 
 
-def test_leadership_is_announced_after_every_entry_was_applied(bench: Bench) -> None:
+def test_leadership_is_announced_after_every_entry_was_applied(harness: EngineHarness) -> None:
     """Watchers are notified once the whole log is applied, and again when leadership ends."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         for number in range(50):
             await engine.propose(b"%d" % number, timeout_s=TIMEOUT_S)
         await engine.stop()
-        engine = bench.engine()
+        engine = harness.engine()
         changes: list[tuple[LeadershipChange, int]] = []
 
         async def watch() -> None:
             async for change in engine.leadership():
-                changes.append((change, len(bench.machine.commands)))  # noqa: PERF401  # read at the time of each
+                changes.append((change, len(harness.machine.commands)))  # noqa: PERF401  # sampled at each change
 
         watcher = asyncio.create_task(watch())
         await asyncio.sleep(0)
@@ -254,13 +254,13 @@ def test_leadership_is_announced_after_every_entry_was_applied(bench: Bench) -> 
     run(body)
 
 
-def test_term_increases_on_restart(bench: Bench) -> None:
+def test_term_increases_on_restart(harness: EngineHarness) -> None:
     """Every restart starts a new term, even if nothing was proposed."""
 
     async def body() -> None:
         terms = []
         for _ in range(4):
-            engine = bench.engine()
+            engine = harness.engine()
             await engine.start()
             terms.append(engine.status().term)
             await engine.stop()
@@ -269,7 +269,7 @@ def test_term_increases_on_restart(bench: Bench) -> None:
     run(body)
 
 
-def test_snapshots_compact_log(bench: Bench) -> None:
+def test_snapshots_compact_log(harness: EngineHarness) -> None:
     """Snapshots remove old segments, and a restart restores the same state."""
     options = EngineOptions(
         max_proposal_bytes=4096,
@@ -281,71 +281,71 @@ def test_snapshots_compact_log(bench: Bench) -> None:
     )
 
     async def body() -> None:
-        engine = bench.engine(options)
+        engine = harness.engine(options)
         await engine.start()
         for number in range(1000):
             await engine.propose(b"%d" % number + b"x" * 500, timeout_s=TIMEOUT_S)
         status = engine.status()
         await engine.stop()
-        assert bench.recorder.snapshots >= 5
+        assert harness.recorder.snapshots >= 5
         assert status.applied_index - status.last_snapshot_index <= 100
-        segments = sorted((bench.folder / "log").iterdir())
+        segments = sorted((harness.directory / "log").iterdir())
         assert len(segments) <= 8
-        assert len(list((bench.folder / "snapshots").iterdir())) == 1
-        storage, recovered = open_storage(bench.folder, options=options, observer=Observer())
+        assert len(list((harness.directory / "snapshots").iterdir())) == 1
+        storage, recovered = open_storage(harness.directory, options=options, observer=Observer())
         storage.close()
         kept = recovered.snapshot.index + 1 - recovered.log.entries[0].index
         assert kept >= options.keep_entries, "a slow follower would need a snapshot"
-        commands = bench.machine.commands
-        engine = bench.engine(options)
+        commands = harness.machine.commands
+        engine = harness.engine(options)
         await engine.start()
-        assert bench.machine.restored == 1
-        assert bench.machine.commands == commands
+        assert harness.machine.restored == 1
+        assert harness.machine.commands == commands
         assert engine.status().members == (MEMBER,)
         await engine.stop()
 
     run(body)
 
 
-def test_large_entries_trigger_snapshot(bench: Bench) -> None:
+def test_large_entries_trigger_snapshot(harness: EngineHarness) -> None:
     """The byte threshold triggers a snapshot regardless of the number of entries."""
 
     async def body() -> None:
-        engine = bench.engine(EngineOptions(snapshot_every_bytes=4 * 1024 * 1024))
+        engine = harness.engine(EngineOptions(snapshot_every_bytes=4 * 1024 * 1024))
         await engine.start()
         for _ in range(9):
             await engine.propose(bytes(1024 * 1024), timeout_s=TIMEOUT_S)
         await engine.stop()
-        assert bench.recorder.snapshots >= 1
+        assert harness.recorder.snapshots >= 1
 
     run(body)
 
 
-def test_failed_snapshot_loses_nothing(bench: Bench) -> None:
+def test_failed_snapshot_loses_nothing(harness: EngineHarness) -> None:
     """If a snapshot cannot be written, the engine keeps its log and continues."""
 
     async def body() -> None:
-        engine = bench.engine(EngineOptions(snapshot_every_entries=10))
+        engine = harness.engine(EngineOptions(snapshot_every_entries=10))
         await engine.start()
-        (bench.folder / "snapshots").rename(bench.folder / "elsewhere")
+        (harness.directory / "snapshots").rename(harness.directory / "elsewhere")
         for number in range(25):
             await engine.propose(b"%d" % number, timeout_s=TIMEOUT_S)
         await engine.stop()
-        assert bench.recorder.snapshot_failures >= 1
-        (bench.folder / "elsewhere").rename(bench.folder / "snapshots")
-        engine = bench.engine()
+        assert harness.recorder.snapshot_failures >= 1
+        (harness.directory / "elsewhere").rename(harness.directory / "snapshots")
+        engine = harness.engine()
         await engine.start()
-        assert len(bench.machine.commands) == 25
+        assert len(harness.machine.commands) == 25
         await engine.stop()
 
     run(body)
 
 
-def test_read_barrier_covers_acknowledged_writes(bench: Bench) -> None:
+def test_read_barrier_covers_acknowledged_writes(harness: EngineHarness) -> None:
     """The index of a read barrier covers every acknowledged proposal."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         applied = await engine.propose(b"one", timeout_s=TIMEOUT_S)
         assert await engine.read_barrier() >= applied.index
@@ -356,16 +356,16 @@ def test_read_barrier_covers_acknowledged_writes(bench: Bench) -> None:
     run(body)
 
 
-def test_directory_is_locked(bench: Bench) -> None:
+def test_directory_is_locked(harness: EngineHarness) -> None:
     """A second engine cannot open the directory until the first has stopped."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        with pytest.raises(FolderInUse, match="another process has it locked"):
-            await bench.engine().start()
+        with pytest.raises(DirectoryInUse, match="another process has locked it"):
+            await harness.engine().start()
         await engine.stop()
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         await engine.stop()
 
@@ -374,43 +374,43 @@ def test_directory_is_locked(bench: Bench) -> None:
 
 def test_bootstrap_is_explicit(tmp_path: Path) -> None:
     """An empty directory is not treated as a new cluster, and a bootstrap cannot be repeated."""
-    folder = tmp_path / "raft"
+    directory = tmp_path / "raft"
 
     async def body() -> None:
-        with pytest.raises(NotFounded):
-            await ReplicatedEngine(folder, CountingMachine()).start()
+        with pytest.raises(NotInitialised):
+            await ReplicatedEngine(directory, CountingMachine()).start()
 
     run(body)
-    assert not is_founded(folder)
-    found_cluster(folder, MEMBER)
-    assert is_founded(folder)
-    with pytest.raises(AlreadyFounded):
-        found_cluster(folder, MEMBER)
+    assert not is_initialised(directory)
+    bootstrap_cluster(directory, MEMBER)
+    assert is_initialised(directory)
+    with pytest.raises(AlreadyInitialised):
+        bootstrap_cluster(directory, MEMBER)
 
 
-def test_missing_snapshot_is_corruption(bench: Bench) -> None:
+def test_missing_snapshot_is_corruption(harness: EngineHarness) -> None:
     """A directory with a log but no snapshot is reported as corrupt."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         await engine.stop()
-        for path in (bench.folder / "snapshots").iterdir():
+        for path in (harness.directory / "snapshots").iterdir():
             path.unlink()
-        with pytest.raises(SnapshotCorrupt, match="had a snapshot, and there is none"):
-            await bench.engine().start()
+        with pytest.raises(SnapshotCorrupt, match="had a snapshot, but it is missing"):
+            await harness.engine().start()
 
     run(body)
 
 
-def test_key_file_is_validated(bench: Bench) -> None:
+def test_key_file_is_validated(harness: EngineHarness) -> None:
     """The key file is owner-only. An exposed, malformed, missing or empty one is refused."""
-    key = bench.folder / "data.key"
+    key = harness.directory / "data.key"
     assert key.stat().st_mode & 0o777 == 0o600
 
     async def refused(match: str) -> None:
         with pytest.raises(DataKeyError, match=match):
-            await bench.engine().start()
+            await harness.engine().start()
 
     key.chmod(0o640)
     run(lambda: refused("chmod 600"))
@@ -425,23 +425,23 @@ def test_key_file_is_validated(bench: Bench) -> None:
     key.write_text(text)
 
     async def works() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         await engine.stop()
 
     run(works)
 
 
-def test_the_only_voter_stays(bench: Bench) -> None:
+def test_the_only_voter_stays(harness: EngineHarness) -> None:
     """Removing or demoting the only voter is refused, as is a transfer to an unknown member."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
         for action in (MembershipAction.REMOVE, MembershipAction.DEMOTE):
-            with pytest.raises(MembershipError, match="it is the only one that votes; nothing was changed"):
+            with pytest.raises(MembershipError, match="it is the only voter; nothing was changed"):
                 await engine.change_membership(MembershipChange(action, MEMBER), timeout_s=TIMEOUT_S)
-        with pytest.raises(MembershipError, match="it does not vote"):
+        with pytest.raises(MembershipError, match="it is not a voter"):
             await engine.transfer_leadership(1, timeout_s=TIMEOUT_S)
         assert engine.status().members == (MEMBER,)
         await engine.stop()
@@ -449,29 +449,29 @@ def test_the_only_voter_stays(bench: Bench) -> None:
     run(body)
 
 
-def test_stop_finishes_current_write(bench: Bench) -> None:
+def test_stop_finishes_current_write(harness: EngineHarness) -> None:
     """Stopping completes the current write and refuses the queued ones."""
 
     async def body() -> None:
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        bench.files.hold()
+        harness.files.hold()
         first = asyncio.create_task(engine.propose(b"first", timeout_s=TIMEOUT_S))
-        await bench.files.wait_syncing()
+        await harness.files.wait_syncing()
         second = asyncio.create_task(engine.propose(b"second", timeout_s=TIMEOUT_S))
         await asyncio.sleep(0)
         stopping = asyncio.create_task(engine.stop())
         await asyncio.sleep(0)
-        bench.files.gate.set()
+        harness.files.gate.set()
         await stopping
         await engine.stop()
         assert (await first).result == 1
         with pytest.raises(EngineStopped):
             await second
         await engine.wait_stopped()
-        engine = bench.engine()
+        engine = harness.engine()
         await engine.start()
-        assert bench.machine.commands == [b"first"]
+        assert harness.machine.commands == [b"first"]
         await engine.stop()
 
     run(body)

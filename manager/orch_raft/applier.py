@@ -8,7 +8,7 @@ from orch_raft.engine import StateMachine
 from orch_raft.errors import ApplyFailed
 from orch_raft.log.records import Entry, EntryKind
 from orch_raft.membership import SnapshotMeta
-from orch_raft.proposals import ProposalBook
+from orch_raft.proposals import ProposalTracker
 
 #: How long to apply entries before yielding to the event loop.
 _APPLY_SLICE_S = 0.01
@@ -20,14 +20,14 @@ class Applier:
     """Applies committed entries in order and resolves their proposals.
 
     Args:
-        book: The pending proposals.
+        proposals: The pending proposals.
         index: Index of the last entry already in the state machine.
         term: Term of that entry.
     """
 
-    def __init__(self, state_machine: StateMachine, book: ProposalBook, *, index: int, term: int) -> None:
+    def __init__(self, state_machine: StateMachine, proposals: ProposalTracker, *, index: int, term: int) -> None:
         self._state_machine = state_machine
-        self._book = book
+        self._proposals = proposals
         self._waiting: deque[Entry] = deque()
         self.index = index
         self.term = term
@@ -78,4 +78,4 @@ class Applier:
                 raise ApplyFailed(entry.index, error) from error
         self.index, self.term = entry.index, entry.term
         self.bytes_since_snapshot += len(entry.data)
-        self._book.settle(entry, result)
+        self._proposals.resolve(entry, result)
