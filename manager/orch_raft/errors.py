@@ -56,7 +56,8 @@ class ProposalOutcomeUnknown(ProposalError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(
-            f"the outcome of the write is unknown: {reason}; it may still take effect, so check the state before retrying"
+            f"the outcome of the write is unknown: {reason}; "
+            "it may still take effect, so check the state before retrying"
         )
 
 

@@ -75,7 +75,7 @@ def _describe_longest_order(
     done = {id(operation) for operation in deepest.order}
     left = [operation for operation in failing if id(operation) not in done and operation.returned_ns != NEVER_NS]
     return [
-        f"  the longest order that obeys them, {len(deepest.order)} operations, ends with: {model.describe(deepest.state)}",
+        f"  the longest valid order, {len(deepest.order)} operations, ends with: {model.describe(deepest.state)}",
         "  where none of these may follow:",
         *(
             f"  {operation.describe(start_ns)}"

@@ -152,7 +152,8 @@ KNOWN_BUGS = (
             _DISPATCH,
             "elif message.term == state.term or _handle_term(state, message):",
             (
-                "elif (message.term <= state.term and kind is MessageKind.APPEND_RESPONSE) or message.term == state.term"
+                "elif (message.term <= state.term and kind is MessageKind.APPEND_RESPONSE)"
+                " or message.term == state.term"
                 " or _handle_term(state, message):"
             ),
         ),

@@ -66,7 +66,7 @@ def member_with_a_long_log(disk: SimulatedDisk) -> None:
     storage.close()
 
 
-@pytest.mark.parametrize("begin", [joiner, member_with_a_long_log])
+@pytest.mark.parametrize("prepare", [joiner, member_with_a_long_log])
 def test_snapshot_installation_is_atomic(prepare: object) -> None:
     """A power loss during installation leaves either the old state or the complete snapshot."""
     assert callable(prepare)

@@ -169,7 +169,7 @@ def test_promotion_requires_catching_up() -> None:
 
 
 @pytest.mark.parametrize(
-    ("action", "raft_id", "says"),
+    ("action", "raft_id", "reason"),
     [
         (MembershipAction.ADD_LEARNER, 2, "it is already a member"),
         (MembershipAction.ADD_LEARNER, 8, "cannot be reused"),
