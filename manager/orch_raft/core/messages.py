@@ -49,7 +49,8 @@ class Message:
     #: The sender's term. In PRE_VOTE and a granted PRE_VOTE_RESPONSE, the term of the proposed election.
     term: int
     #: APPEND: the index before `entries`. APPEND_RESPONSE: the last persisted matching index or, with `reject`, the
-    #: `index` of the rejected APPEND. PRE_VOTE and VOTE: the candidate's last index. READ_INDEX_RESPONSE: the read index.
+    #: `index` of the rejected APPEND. PRE_VOTE and VOTE: the candidate's last index.
+    #: READ_INDEX_RESPONSE: the read index.
     index: int = 0
     #: Term of the entry at `index` in APPEND, PRE_VOTE, VOTE.
     log_term: int = 0
