@@ -1,0 +1,1 @@
+"""The gateway: serves HTTP to clients that do not speak gRPC."""

@@ -1,0 +1,132 @@
+"""The gRPC side of the gateway. Every call is made in the name of the HTTP client, with that client's rights."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import grpc.aio
+
+from orch_proto import defaults
+from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
+from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.daemon_pb2 import NodeInfoRequest, NodeInfoResponse
+from orch_proto.daemon_pb2_grpc import DaemonStub
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.callers import UserRole, act_as
+from orch_rpc.channels import unix_channel
+from orch_rpc.errors import Unavailable, rpc_errors
+
+if TYPE_CHECKING:
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
+    from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
+
+T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
+
+#: Longer than the manager's own limits, so that its explanation arrives first.
+_CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
+
+
+@dataclass(frozen=True, slots=True)
+class Principal:
+    """The authenticated client of an HTTP connection."""
+
+    #: The name in the audit log.
+    name: str
+    role: UserRole
+    #: Limits the client to the stacks with this prefix, unless it is empty.
+    stack_prefix: str = ""
+
+
+class Upstreams:
+    """The channels to this node's daemon and manager. All requests share them."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self.manager_socket = run_dir / "manager.sock"
+        daemon = unix_channel(run_dir / "orchd.sock")
+        self.manager = ControlStub(unix_channel(self.manager_socket))
+        self.daemon = DaemonStub(daemon)
+        self.worker = ControlStub(daemon)
+
+
+class _ActingStub:
+    """Adds the client's identity to every call of a stub, and a default timeout to unary calls."""
+
+    def __init__(self, stub: object, principal: Principal) -> None:
+        self._stub = stub
+        self._metadata = act_as(principal.name, principal.role, principal.stack_prefix)
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._stub, name)
+        timeout_s = _CALL_TIMEOUT_S if isinstance(method, grpc.aio.UnaryUnaryMultiCallable) else None
+        return partial(method, metadata=self._metadata, timeout=timeout_s)
+
+
+def kind_of(cls: type[T]) -> ObjectKind.ValueType:
+    """Returns the `ObjectKind` of a message class."""
+    return ObjectKind.Value(f"OBJECT_KIND_{cls.__name__.upper()}")
+
+
+class Backend:
+    """The cluster as one client may see and change it."""
+
+    def __init__(self, upstreams: Upstreams, principal: Principal) -> None:
+        self._upstreams = upstreams
+        self.principal = principal
+
+    @property
+    def is_manager(self) -> bool:
+        """Whether a manager runs on this node."""
+        return self._upstreams.manager_socket.exists()
+
+    def require_manager(self) -> None:
+        """Raises `Unavailable` on other nodes than managers, with the sentence that Docker's clients look for."""
+        if not self.is_manager:
+            raise Unavailable(
+                "This node is not a swarm manager. Run this command on a manager, "
+                'or use "docker swarm init" or "docker swarm join" if the node is not in a cluster.'
+            )
+
+    @property
+    def control(self) -> ControlAsyncStub:
+        """The control API. On a worker, the daemon serves the part of it that concerns the node itself."""
+        stub = self._upstreams.manager if self.is_manager else self._upstreams.worker
+        return cast("ControlAsyncStub", _ActingStub(stub, self.principal))
+
+    @property
+    def daemon(self) -> DaemonAsyncStub:
+        """The API of this node's daemon."""
+        return cast("DaemonAsyncStub", _ActingStub(self._upstreams.daemon, self.principal))
+
+    async def node_info(self) -> NodeInfoResponse:
+        """Returns this node's ID, role and membership state."""
+        with rpc_errors("query the node daemon"):
+            return await self.daemon.NodeInfo(NodeInfoRequest())
+
+    async def get(self, cls: type[T], reference: str) -> T:
+        """Returns an object by name, ID or ID prefix.
+
+        Raises:
+            NotFound: The client can see no such object.
+        """
+        field = cls.__name__.lower()
+        with rpc_errors(f"find the {field} {reference}"):
+            response = await self.control.Get(GetRequest(kind=kind_of(cls), reference=reference))
+        return cast("T", getattr(response.object, field))
+
+    async def all(self, cls: type[T], **filters: str) -> list[T]:
+        """Returns the objects of a kind that match filters of the control API, such as ``node=ID``."""
+        field = cls.__name__.lower()
+        conditions = [Filter(key=key, values=[value]) for key, value in filters.items()]
+        request = ListRequest(kind=kind_of(cls), filters=conditions, paged=True)
+        items: list[T] = []
+        while True:
+            with rpc_errors(f"list the {field}s"):
+                response = await self.control.List(request)
+            items += (getattr(item, field) for item in response.objects)
+            if not response.next_page_token:
+                return items
+            request.page_token = response.next_page_token

@@ -1,0 +1,66 @@
+"""Assembles the Docker Engine API: routes, versions, roles and errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker import system
+from orch_gateway.docker.errors import error_response
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.versions import API_VERSION, negotiate
+from orch_model.docker.documents import InvalidDocumentError
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
+
+ROUTES: Final[tuple[ApiRoute, ...]] = (
+    *system.ROUTES,
+    # The first route that matches wins.
+)
+_RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
+
+Authenticate = Callable[[web.Request], Backend]
+
+
+def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
+    """Adds all endpoints to an application, with and without a version prefix."""
+    for route in ROUTES:
+        for prefix in ("", r"/v{version:[0-9]{1,3}\.[0-9]{1,3}}"):
+            app.router.add_route(route.method, prefix + route.path, partial(_serve, route, authenticate))
+    app.router.add_route("*", "/{path:.*}", _not_found)
+    app.on_response_prepare.append(_add_headers)
+
+
+async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request) -> web.StreamResponse:
+    try:
+        request = ApiRequest(http, authenticate(http), negotiate(http.match_info.get("version", API_VERSION)))
+        _authorize(route, request)
+        with rpc_errors("serve the request"):
+            return await route.handler(request)
+    except InvalidDocumentError as error:
+        return error_response(InvalidArgument(str(error)))
+    except OrchError as error:
+        return error_response(error)
+
+
+def _authorize(route: ApiRoute, request: ApiRequest) -> None:
+    principal = request.backend.principal
+    if _RANK[principal.role] < _RANK[route.role]:
+        raise PermissionDenied(
+            f"{route.method} {request.http.path} is denied",
+            f"it needs the role {route.role}, and {principal.name} has the role {principal.role}",
+        )
+    if route.managers_only:
+        request.backend.require_manager()
+
+
+async def _not_found(_http: web.Request) -> web.Response:
+    return error_response(NotFound("page not found"))
+
+
+async def _add_headers(_http: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update({"Api-Version": API_VERSION, "Docker-Experimental": "false", "Ostype": "linux"})

@@ -1,0 +1,1 @@
+"""Endpoints for the objects of one node: containers, images and volumes."""

@@ -1,0 +1,84 @@
+"""How endpoints are declared, and the request that their handlers receive."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.filters import Filters
+from orch_model.docker.documents import Document
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument
+
+
+@dataclass(frozen=True, slots=True)
+class ApiRequest:
+    """An authenticated request."""
+
+    http: web.Request
+    backend: Backend
+    #: The API version that the client speaks, such as ``(1, 45)``.
+    version: tuple[int, int]
+
+    @property
+    def reference(self) -> str:
+        """The ``{id}`` in the path: an ID, an ID prefix or a name."""
+        return self.http.match_info["id"]
+
+    def text(self, name: str, default: str = "") -> str:
+        """Returns a query parameter."""
+        return self.http.query.get(name, default)
+
+    def flag(self, name: str, *, default: bool = False) -> bool:
+        """Returns a Boolean query parameter. As in Docker, every unknown value is true."""
+        return self.text(name, str(default)).strip().lower() not in {"", "0", "no", "false", "none"}
+
+    def integer(self, name: str, default: int | None = None) -> int:
+        """Returns an integer query parameter, which is required unless it has a default.
+
+        Raises:
+            InvalidArgument: It is missing or is not a 64-bit integer.
+        """
+        text = self.text(name)
+        if not text and default is not None:
+            return default
+        if not (text.isascii() and text.removeprefix("-").isdigit() and len(text) <= 18):
+            raise InvalidArgument(f"invalid {name} {text!r}", "it is not an integer")
+        return int(text)
+
+    def filters(self, *known: str) -> Filters:
+        """Returns the request's filters, which may only have the known keys."""
+        return Filters(self.text("filters"), known)
+
+    async def document(self) -> Document:
+        """Reads the JSON body. An empty body is an empty object.
+
+        Raises:
+            InvalidArgument: The body is not valid JSON.
+        """
+        try:
+            value = json.loads(await self.http.read() or "{}")
+        except (ValueError, RecursionError) as error:
+            raise InvalidArgument("invalid JSON in the request", str(error)) from error
+        return Document(value)
+
+
+Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
+
+
+@dataclass(frozen=True, slots=True)
+class ApiRoute:
+    """One endpoint."""
+
+    method: str
+    #: An aiohttp pattern, without the version prefix.
+    path: str
+    handler: Handler
+    #: The lowest role that may call it. The manager authorizes every call as well.
+    role: UserRole
+    #: Whether other nodes respond with 503.
+    managers_only: bool = False

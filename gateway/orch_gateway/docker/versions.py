@@ -1,0 +1,29 @@
+"""The versions of the Docker Engine API that the gateway speaks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_rpc.errors import InvalidArgument
+
+API_VERSION: Final = "1.45"
+MIN_API_VERSION: Final = "1.24"
+
+
+def _parse(text: str) -> tuple[int, int]:
+    major, minor = text.split(".")
+    return int(major), int(minor)
+
+
+def negotiate(text: str) -> tuple[int, int]:
+    """Returns the version ``MAJOR.MINOR`` that a client asks for.
+
+    Raises:
+        InvalidArgument: It is not supported. The messages are Docker's, because clients parse them.
+    """
+    version = _parse(text)
+    if version > _parse(API_VERSION):
+        raise InvalidArgument(f"client version {text} is too new. Maximum supported API version is {API_VERSION}")
+    if version < _parse(MIN_API_VERSION):
+        raise InvalidArgument(f"client version {text} is too old. Minimum supported API version is {MIN_API_VERSION}")
+    return version
